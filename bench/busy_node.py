@@ -41,7 +41,7 @@ from lab.nodes.image import Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node, PullFailed
 from lab.nodes.process import Process
-from lab.nodes.upstream import NAME
+from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until
 
 #: A pull should take at most this many times as long as without a mirror.
@@ -160,7 +160,7 @@ def main() -> None:
     os.sched_setaffinity(0, other_cores)  # the lab's programs inherit this
 
     with Lab(DEFAULT_RELEASE, ("busy", "n2", "n3")) as lab:
-        lab.heal()
+        lab.repair_and_start()
         for node in lab.nodes.values():
             node.rykte.options = ("--log-level", "info")
         lab.start_mirrors()
@@ -211,7 +211,7 @@ def _measure_pulls(lab: Lab, busy: BusyNode, case: Case, megabytes: int, millico
     for node in (*holders, *pullers):
         node.remove(reference)
         node.collect_garbage()
-    lab.upstream.delete(image)
+    lab.upstream.free_disk_space_of(image)
     return Measurement(seconds, copies)
 
 
@@ -227,9 +227,9 @@ def _wait_until_holder_is_known(puller: Node, holder: Node, image: Image) -> Non
 @contextmanager
 def _bypassing_mirrors(lab: Lab) -> Iterator[None]:
     """Let all containerds use the registry directly for a while."""
-    hosts_files = [node.containerd.certs / NAME / "hosts.toml" for node in lab.nodes.values()]
+    hosts_files = [node.containerd.certs_dir / REGISTRY / "hosts.toml" for node in lab.nodes.values()]
     original_texts = {file: file.read_text() for file in hosts_files}
-    lab.without_mirrors()
+    lab.bypass_mirrors()
     yield
     for file, text in original_texts.items():
         file.write_text(text)

@@ -36,7 +36,7 @@ def running_lab(node_count: int, web_ui_port: int) -> Iterator[tuple[Lab, str]]:
     """Start the lab. Yield it, and the URL of its web UI."""
     names = [f"node-{number + 1}" for number in range(node_count)]
     with Lab(DEFAULT_RELEASE, names) as lab, forwarded(lab.nodes[names[0]].namespace, web_ui_port) as url:
-        lab.heal()  # starts the registry and the containerds
+        lab.repair_and_start()  # starts the registry and the containerds
         lab.start_mirrors()
         lab.upstream.namespace.slow_down(REGISTRY_MBIT_PER_S)
         for node in lab.nodes.values():

@@ -97,8 +97,10 @@ def pull_hello_image(nodes: list[LoopbackNode]) -> None:
     mb_per_s = size / seconds / 1e6
     say("pull", f"{size / 1e6:.1f} MB through node-2 in {seconds:.3f} s ({mb_per_s:.0f} MB/s), without a registry")
 
-    wait_for("node-1 has counted its responses", lambda: holder.sample('rykte_sent_bytes_total{source="local"') >= size)
-    say("proof", f"node-1 sent {holder.sample('rykte_sent_bytes_total'):,.0f} bytes to node-2")
+    wait_for(
+        "node-1 has counted its responses", lambda: holder.read_metric('rykte_sent_bytes_total{source="local"') >= size
+    )
+    say("proof", f"node-1 sent {holder.read_metric('rykte_sent_bytes_total'):,.0f} bytes to node-2")
 
 
 def suggest_commands(nodes: list[LoopbackNode]) -> None:

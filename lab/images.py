@@ -158,7 +158,7 @@ def as_json(descriptor: Descriptor, **extra_fields: Any) -> dict[str, Any]:
 
 
 def write_layout(directory: Path, images: Mapping[str, TestImage]) -> None:
-    """Write an OCI layout with these images. Each name is the `ref.name` of its entry. Existing blobs are kept."""
+    """Write an OCI layout with these images. Each name is the `ref.name` of its entry. No blob is deleted."""
     directory.mkdir(parents=True, exist_ok=True)
     (directory / "oci-layout").write_text('{"imageLayoutVersion": "1.0.0"}')
     for image in images.values():
@@ -189,7 +189,7 @@ def replace_file(path: Path, content: bytes) -> None:
     draft.replace(path)
 
 
-def write_archive(images: Mapping[str, TestImage]) -> bytes:
+def build_archive(images: Mapping[str, TestImage]) -> bytes:
     """Return a tar archive of an OCI layout with these images, for `ctr images import`."""
     files = {"oci-layout": b'{"imageLayoutVersion": "1.0.0"}'}
     for image in images.values():
@@ -202,7 +202,7 @@ def write_archive(images: Mapping[str, TestImage]) -> bytes:
     return _tar(files)
 
 
-def parsing(contents: Mapping[Digest, bytes]) -> ReadManifest:
+def manifest_reader(contents: Mapping[Digest, bytes]) -> ReadManifest:
     """Return a function that reads manifests from these blobs."""
     return lambda digest: to_manifest(contents[digest]) if digest in contents else None
 

@@ -181,7 +181,7 @@ class Soak:
             if all(running.image is not image for running in self._running_pulls):
                 for node in self._lab.nodes.values():
                     node.remove(reference)
-                self._lab.upstream.delete(image)
+                self._lab.upstream.free_disk_space_of(image)
                 self._old_images.remove((reference, image))
 
     def _collect_pulls(self, *, wait: bool) -> None:
@@ -243,7 +243,7 @@ class Soak:
         node = self._choose_unsteady_node()
         if self._is_idle(node):
             node.namespace.cut()
-            self._repair_later(node, node.namespace.mend, cuts_node_off=True)
+            self._repair_later(node, node.namespace.restore_connectivity, cuts_node_off=True)
             self.step_counts["link cut"] += 1
 
     def _choose_unsteady_node(self) -> Node:
@@ -293,7 +293,7 @@ def open_web_ui(node: Node) -> Iterator[None]:
 def run_soak(release: Release, minutes: float, seed: int, *, with_web_ui: bool = False) -> bool:
     """Run the test, print the result, and return whether everything was right."""
     with Lab(release, NODES) as lab:
-        lab.heal()
+        lab.repair_and_start()
         soak = Soak(lab, seed)
         for node in lab.nodes.values():
             node.rykte.start_watch_hosts()

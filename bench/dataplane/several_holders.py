@@ -36,13 +36,13 @@ def main() -> None:
     print("holders, Mbit/s     seconds   bodies from several holders")
 
     with Lab(DEFAULT_RELEASE, (*_HOLDERS, _PULLER)) as lab:
-        lab.heal()
+        lab.repair_and_start()
         lab.start_mirrors()
         mirror = lab.nodes[_PULLER].rykte
         for speeds_mbit in _HOLDER_SPEEDS_MBIT:
-            striped_before = mirror.sample(_STRIPED_METRIC)
+            striped_before = mirror.read_metric(_STRIPED_METRIC)
             seconds = [_time_pull(lab, speeds_mbit, round_number) for round_number in range(rounds)]
-            striped = mirror.sample(_STRIPED_METRIC) - striped_before
+            striped = mirror.read_metric(_STRIPED_METRIC) - striped_before
 
             title = "/".join(str(speed) for speed in speeds_mbit)
             print(f"{title:15} {statistics.median(seconds):11.2f}   {striped:.0f} of {rounds}", flush=True)

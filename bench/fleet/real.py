@@ -37,7 +37,7 @@ def _run_real_rollouts(fleet: Fleet, rounds: int) -> None:
         node_mbit=int(fleet.sends / _BYTES_PER_MBIT),
     )
     with Lab(RELEASES["containerd-2.4"], [f"n{number}" for number in range(fleet.nodes)]) as lab:
-        lab.heal()
+        lab.repair_and_start()
         _start_mirrors_in_zones(lab, fleet.zones)
         measure_pulls(lab, replace(case, nodes=1))  # so that the mirrors know the registry's speed
 
@@ -61,7 +61,7 @@ def _start_mirrors_in_zones(lab: Lab, zones: int) -> None:
 
 def _cross_zone_bytes(lab: Lab) -> float:
     with ThreadPoolExecutor(len(lab.nodes)) as threads:  # each sample takes a second
-        return sum(threads.map(lambda node: node.rykte.sample("rykte_cross_zone_bytes_total"), lab.nodes.values()))
+        return sum(threads.map(lambda node: node.rykte.read_metric("rykte_cross_zone_bytes_total"), lab.nodes.values()))
 
 
 def _simulate_rollouts(simulator: Simulator, fleet: Fleet, rounds: int) -> None:

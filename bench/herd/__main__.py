@@ -68,9 +68,9 @@ def _run_case(name: str, case: Case, releases: Sequence[Release], *, rounds: int
     with Lab(releases[0], [*node_names, IDLE_NODE], more_releases=releases[1:]) as lab:
         if case.discards_layers:
             for node in lab.nodes.values():
-                node.containerd.discard_layers()
-        lab.heal()
-        lab.without_mirrors()
+                node.containerd.configure_discarding()
+        lab.repair_and_start()
+        lab.bypass_mirrors()
         runner = _CaseRunner(lab, name, rounds)
 
         # The rows without mirrors come first.

@@ -14,7 +14,7 @@ from math import inf
 
 from lab.nodes.cri import Call
 from lab.nodes.node import Node
-from lab.nodes.upstream import NAME
+from lab.nodes.upstream import REGISTRY
 
 #: The name of the additional node, which takes no part in the measured pulls.
 IDLE_NODE = "idle"
@@ -229,7 +229,7 @@ CASES = {
         ignores_root=True,
     ),
     # Options of the mirrors, and roots that are occupied or that the registry refuses.
-    "strict": Case(nodes=4, images=[_USUAL_IMAGE], mirror_options=("--strict-registry", NAME)),
+    "strict": Case(nodes=4, images=[_USUAL_IMAGE], mirror_options=("--strict-registry", REGISTRY)),
     "root-occupied": Case(
         nodes=4, images=[[50] * 12, _SMALL_IMAGE], start_s=_root_is_busy_with_other_image, ignores_root=True
     ),

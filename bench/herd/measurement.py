@@ -74,10 +74,12 @@ def measure_pulls(lab: Lab, case: Case) -> Result:
 
     with ExitStack() as conditions:
         if case.registry_mbit:
-            conditions.enter_context(lab.upstream.far_away(_REGISTRY_ROUND_TRIP_MS))
+            conditions.enter_context(lab.upstream.adding_latency(_REGISTRY_ROUND_TRIP_MS))
         if case.refusal:
             first_node = rollout.nodes[0].namespace
-            conditions.enter_context(lab.upstream.refusing(first_node, case.refusal.status, case.refusal.path_part))
+            conditions.enter_context(
+                lab.upstream.refusing_requests(first_node, case.refusal.status, case.refusal.path_part)
+            )
         traffic_times = conditions.enter_context(_record_traffic_times(rollout.nodes))
         mirrors_before_s, containerds_before_s = _cpu_s_of_mirrors_and_containerds(lab)
         idle_meter = IdleMeter()
@@ -201,7 +203,7 @@ class _Rollout:
             for call in calls_of_node.values():
                 call.cancel()
         self._lab.upstream.namespace.full_speed()
-        self._lab.heal()
+        self._lab.repair_and_start()
 
     def remove_images(self) -> None:
         for node in self._lab.nodes.values():

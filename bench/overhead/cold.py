@@ -50,7 +50,7 @@ def main() -> None:
     pair_count = parser.parse_args().pairs
 
     with Lab(DEFAULT_RELEASE, ("n1", "n2", "n3", "n4", "n5")) as lab:
-        lab.heal()
+        lab.repair_and_start()
         first, second = lab.nodes["n1"], lab.nodes["n2"]
         pairs_of_pulls = _time_pairs(lab, pair_count // 2, with_herd=first, without_herd=second)
         pairs_of_pulls += _time_pairs(lab, pair_count // 2, with_herd=second, without_herd=first)

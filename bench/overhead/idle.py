@@ -144,7 +144,7 @@ def _compare_alone_with_cluster(
         agent_memory = f", agent {resident_megabytes(agent.pid):.0f} MB" if agent else ""
         print(f"memory                {sum(map(resident_megabytes, node.processes())):.0f} MB{agent_memory}")
         for metric in ("rykte_directory_deltas_total", "rykte_directory_syncs_total", "rykte_directory_gaps_total"):
-            print(f"{metric:<32}{node.sample(metric):.0f}")
+            print(f"{metric:<32}{node.read_metric(metric):.0f}")
 
 
 def main() -> None:

@@ -85,7 +85,7 @@ def _measure_cases(options: argparse.Namespace, directory: Path) -> None:
     """Measure the chosen cases, and save the results after each run."""
     candidates = _choose_candidates(options)
     release = RELEASES["containerd-2.4"]
-    containerd_version = release.check()
+    containerd_version = release.verified_version()
     case_names = [name for name in CASES if name in (options.cases or CASES)]
     images = {name: _make_image(name, options.scale, directory) for name in case_names}
 

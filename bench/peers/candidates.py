@@ -18,7 +18,7 @@ from lab.nodes.lab import Lab
 from lab.nodes.network import Namespace
 from lab.nodes.node import Node
 from lab.nodes.process import Process
-from lab.nodes.upstream import NAME
+from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until
 
 NODES = ("n1", "n2", "n3", "n4")
@@ -82,7 +82,7 @@ class Candidate:
         self.nodes = [lab.nodes[name] for name in NODES]
         #: The candidate's main process on each host that has one.
         self.processes: dict[Node, Process] = {}
-        lab.without_mirrors(*NODES)
+        lab.bypass_mirrors(*NODES)
 
     def start(self) -> None:
         """Start all processes, and wait until they are ready."""
@@ -126,7 +126,7 @@ class Candidate:
         """Let each containerd ask the mirror at this address before the registry."""
         host = f'[host."http://{address}"]\ncapabilities = ["pull", "resolve"]\n{extra_line}\n'
         for node in self.nodes:
-            (node.containerd.certs / NAME / "hosts.toml").write_text(f'server = "http://{NAME}"\n{host}')
+            (node.containerd.certs_dir / REGISTRY / "hosts.toml").write_text(f'server = "http://{REGISTRY}"\n{host}')
 
     def _is_ready(self, node: Node) -> bool:
         raise NotImplementedError
@@ -155,7 +155,7 @@ class Cache(Candidate):
         super().install(lab)
         host = lab.add_node("cache")
         config = lab.directory / "cache/nginx.conf"
-        config.write_text(_NGINX_CONFIG.format(storage=self.storage(host), port=_PORT, registry=NAME))
+        config.write_text(_NGINX_CONFIG.format(storage=self.storage(host), port=_PORT, registry=REGISTRY))
         self.processes[host] = self._make_process(host, "nginx", "-c", config)
         self._write_hosts_toml(f"{host.namespace.address}:{_PORT}")
 
@@ -174,17 +174,17 @@ class Rykte(Candidate):
     def install(self, lab: Lab) -> None:
         super().install(lab)
         for node in self.nodes:
-            (node.containerd.certs / NAME / "hosts.toml").unlink()
+            (node.containerd.certs_dir / REGISTRY / "hosts.toml").unlink()
             node.rykte.options = ("--log-level", "info")  # the lab's default is debug
             self.processes[node] = node.rykte.process
 
     def start(self) -> None:
         for node in self.nodes:
-            node.rykte.start_watch_hosts("--registry", f"http://{NAME}", "--registry", f"https://{SECURE_NAME}")
+            node.rykte.start_watch_hosts("--registry", f"http://{REGISTRY}", "--registry", f"https://{SECURE_NAME}")
         self.lab.start_mirrors(*NODES)
         for node in self.nodes:
-            for registry in NAME, SECURE_NAME:
-                hosts_file = node.containerd.certs / registry / "hosts.toml"
+            for registry in REGISTRY, SECURE_NAME:
+                hosts_file = node.containerd.certs_dir / registry / "hosts.toml"
                 wait_until(f"{hosts_file} is written", hosts_file.exists, timeout_s=30)
 
     def wait_until_settled(self) -> None:
@@ -221,7 +221,7 @@ class Spegel(Candidate):
     def _configure_containerd(self, node: Node) -> None:
         """Write the hosts.toml files, as the chart's init container does."""
         # The chart mirrors all registries. The lab's registry must be named, because it has no TLS.
-        registries = ["--mirrored-registries", f"http://{NAME}", f"https://{SECURE_NAME}"]
+        registries = ["--mirrored-registries", f"http://{REGISTRY}", f"https://{SECURE_NAME}"]
         target = f"--mirror-targets=http://{node.namespace.address}:{_PORT}"
         run(str(self._binary), "configuration", self._config_path_option(node), *registries, target)
 
@@ -238,7 +238,7 @@ class Spegel(Candidate):
         return options
 
     def _config_path_option(self, node: Node) -> str:
-        return f"--containerd-registry-config-path={node.containerd.certs}"
+        return f"--containerd-registry-config-path={node.containerd.certs_dir}"
 
     def _is_ready(self, node: Node) -> bool:
         return _responds_with_ok(node.namespace, "/readyz")

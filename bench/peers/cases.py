@@ -78,7 +78,7 @@ class Trial:
     def slow_registry(self) -> Iterator[None]:
         """Limit the registry's speed, and delay its packets."""
         self.upstream.namespace.slow_down(_REGISTRY_LINK_MBIT)
-        with self.upstream.far_away(_ROUND_TRIP_MS):
+        with self.upstream.adding_latency(_ROUND_TRIP_MS):
             yield
         self.upstream.namespace.full_speed()
 
@@ -185,7 +185,7 @@ def _pull_over_slow_links(trial: Trial) -> Result:
 
 
 def _pull_over_slow_connections(trial: Trial) -> Result:
-    with trial.upstream.slow_connections(_CONNECTION_MBIT):
+    with trial.upstream.limiting_each_connection(_CONNECTION_MBIT):
         return trial.pull(trial.nodes)
 
 
@@ -210,7 +210,7 @@ def _pull_updates(trial: Trial) -> Result:
 
     first_s = []
     further_s = []
-    with trial.upstream.far_away(_UPDATE_ROUND_TRIP_MS):
+    with trial.upstream.adding_latency(_UPDATE_ROUND_TRIP_MS):
         for number in range(_UPDATES_PER_RUN):
             tag = f"update-{number}"
             trial.upstream.push(Image((*base, Layer(tag, last.file_size))), repository, tag)
@@ -308,17 +308,19 @@ CASES = {
         "The same with parallel chunks in containerd",
         _pull_over_slow_connections,
         layers_mb=[60],
-        configure=Containerd.use_chunks,
+        configure=Containerd.configure_chunks,
     ),
     "cri-chunks": Case(
         "The same with chunks, but containerd discards layers",
         _pull_over_slow_connections,
         layers_mb=[60],
-        configure=Containerd.discard_layers_and_use_chunks,
+        configure=Containerd.configure_discarding_and_chunks,
     ),
     "fast-registry": Case("The registry has no limit", _pull_from_fast_registry, layers_mb=()),
     "held": Case("One node pulls what another has", _pull_held_image, figures=("seconds", "cpu_s")),
-    "discards": Case("The same, but containerd discards layers", _pull_held_image, configure=Containerd.discard_layers),
+    "discards": Case(
+        "The same, but containerd discards layers", _pull_held_image, configure=Containerd.configure_discarding
+    ),
     "update": Case(
         f"A new layer of 2 MB, from a registry {_UPDATE_ROUND_TRIP_MS} ms away with TLS and a login",
         _pull_updates,

@@ -19,7 +19,7 @@ from lab.nodes.command import run
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.process import Process
-from lab.nodes.upstream import NAME
+from lab.nodes.upstream import REGISTRY
 
 #: What the user's directory must have: two programs, and the values of the chart.
 FILES = ("scheduler", "dfdaemon", "values.yaml")
@@ -54,7 +54,7 @@ class Dragonfly(Candidate):
         self.processes |= {node: self._make_scheduler(node) for node in self._schedulers}
         self.processes |= {node: self._make_client(node, "seedClient") for node in seeds}
         self.processes |= {node: self._make_client(node, "client") for node in self.nodes}
-        self._write_hosts_toml(f"127.0.0.1:{_PROXY_PORT}", f'header.X-Dragonfly-Registry = "http://{NAME}"')
+        self._write_hosts_toml(f"127.0.0.1:{_PROXY_PORT}", f'header.X-Dragonfly-Registry = "http://{REGISTRY}"')
 
     def start(self) -> None:
         self._start_and_wait_until_ready(self._schedulers)

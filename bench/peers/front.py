@@ -11,7 +11,7 @@ from functools import partial
 from lab.nodes.command import run
 from lab.nodes.lab import Lab
 from lab.nodes.process import Process
-from lab.nodes.upstream import PORT
+from lab.nodes.upstream import UPSTREAM_PORT
 from lab.waiting import wait_until
 
 SECURE_NAME = "secure.test"
@@ -76,11 +76,11 @@ def secure_front(lab: Lab) -> Iterator[None]:
         process.command = ["env", f"SSL_CERT_FILE={certificate}", *process.command]
 
     config = home / "nginx.conf"
-    config.write_text(_NGINX_CONFIG.format(home=home, registry=SECURE_NAME, storage=_STORAGE_NAME, port=PORT))
+    config.write_text(_NGINX_CONFIG.format(home=home, registry=SECURE_NAME, storage=_STORAGE_NAME, port=UPSTREAM_PORT))
     nginx = Process(["nginx", "-c", config], lab.upstream.namespace, hosts, home / "nginx.log")
     nginx.start()
     try:
-        wait_until("the registry's front listens", partial(lab.upstream.listens, 443))
+        wait_until("the registry's front listens", partial(lab.upstream.is_listening, 443))
         yield
     finally:
         nginx.kill()

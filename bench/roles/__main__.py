@@ -91,7 +91,7 @@ class RoleRunner:
     def measure_join(self) -> None:
         """Start the mirror, and wait until its directory has the filters of all members."""
         members = len(self._crowd.puppets)
-        count_filters = partial(self._node.sample, "rykte_directory_filters ")
+        count_filters = partial(self._node.read_metric, "rykte_directory_filters ")
 
         self._line_began_at = time.monotonic()
         self._node.start()

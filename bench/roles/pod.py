@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from bench.roles.reports import LAYERS, image_name
-from lab.images import build_image, write_archive
+from lab.images import build_archive, build_image
 from lab.loopback.mirrors import wait_for
 from lab.programs import program
 
@@ -42,7 +42,7 @@ def _import_images(containerd_socket: Path, image_count: int) -> None:
     ctr = [str(program("containerd-2.4", "ctr")), "-a", str(containerd_socket), "-n", "k8s.io"]
     subprocess.run(
         [*ctr, "images", "import", "--local", "--no-unpack", "-"],
-        input=write_archive(images),
+        input=build_archive(images),
         stdout=subprocess.DEVNULL,
         env={"CONTAINERD_SUPPRESS_DEPRECATION_WARNINGS": "true"},
         check=True,

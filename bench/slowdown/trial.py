@@ -64,8 +64,8 @@ class Trial:
         self._clean_up = ExitStack()
 
         lab.upstream.namespace.full_speed()
-        lab.heal()
-        lab.without_mirrors()
+        lab.repair_and_start()
+        lab.bypass_mirrors()
 
         self._image = Image.of(repository, *(int(size * _MB) for size in case.layers))
         self._reference = f"{repository}:v1"
@@ -156,7 +156,9 @@ class Trial:
             case "stop_registry":
                 self._lab.upstream.process.kill()
             case "refuse":
-                self._clean_up.enter_context(self._lab.upstream.refusing(node.namespace, event.value, "/blobs/"))
+                self._clean_up.enter_context(
+                    self._lab.upstream.refusing_requests(node.namespace, event.value, "/blobs/")
+                )
             case _ if not node.rykte.process.is_running():
                 pass  # the actions below need a running mirror
             case "cpu":

@@ -120,7 +120,7 @@ def holder_accepts_no_connection(trial: Trial) -> Outcome:
     """A firewall drops the first packet of each new connection to a holder's mirror, so connecting hangs."""
     namespace = trial.holders[0].namespace
     # The trial redirects the mirror's port to the interceptor's, where the rule below would not match. Undo that first.
-    namespace.mend()
+    namespace.restore_connectivity()
     namespace.drop_incoming("tcp", REGISTRY_PORT, "--syn")
     return trial.pull()
 
@@ -263,7 +263,7 @@ def own_mirror_restarts(trial: Trial) -> Outcome:
 
 def registry_has_own_directory(trial: Trial) -> Outcome:
     """`rykte mirror add` runs for all registries, while the image's registry has a hosts.toml of its own."""
-    trial.lab.without_mirrors(trial.puller.name)
+    trial.lab.bypass_mirrors(trial.puller.name)
     trial.puller.rykte.add_to_containerd("_default")
     return trial.pull()
 
@@ -317,14 +317,29 @@ def kill_and_restart_mirror(node: Node) -> None:
     node.rykte.start()
 
 
-def registry_fails_downloader(kind: str, value: int, *, path: str) -> Action:
-    """The registry has this fault for the downloader's requests for `path`, but works for the puller."""
+def registry_refuses_downloader(*, status: int, path: str) -> Action:
+    """The registry responds with this status to the downloader's requests for `path`, but works for the puller."""
 
     def action(trial: Trial) -> Outcome:
         downloader = trial.lab.nodes[HOLDERS[0]]
-        with trial.lab.upstream.refusing(downloader.namespace, status=value, path=path, kind=kind):
-            downloader.start_pull(trial.reference, PULL_TIMEOUT_S)
-            time.sleep(_HEAD_START_S)
-            return trial.pull()
+        with trial.lab.upstream.refusing_requests(downloader.namespace, status=status, path=path):
+            return _pull_shortly_after(downloader, trial)
 
     return action
+
+
+def registry_delays_downloader(*, delay_s: int, path: str) -> Action:
+    """The registry responds this late to the downloader's requests for `path`, but at once to the puller."""
+
+    def action(trial: Trial) -> Outcome:
+        downloader = trial.lab.nodes[HOLDERS[0]]
+        with trial.lab.upstream.delaying_responses(downloader.namespace, delay_s=delay_s, path=path):
+            return _pull_shortly_after(downloader, trial)
+
+    return action
+
+
+def _pull_shortly_after(downloader: Node, trial: Trial) -> Outcome:
+    downloader.start_pull(trial.reference, PULL_TIMEOUT_S)
+    time.sleep(_HEAD_START_S)
+    return trial.pull()

@@ -199,7 +199,7 @@ ROWS = (
     _sharing_row("sharing-mirror-restarted", lambda node, _pull: actions.kill_and_restart_mirror(node)),
     Row(
         "sharing-unauthorized",
-        actions.registry_fails_downloader("status", 401, path="/blobs/"),
+        actions.registry_refuses_downloader(status=401, path="/blobs/"),
         holders=0,
         may_use_registry=True,
         limit_s=4.0,
@@ -207,14 +207,14 @@ ROWS = (
     # Many registries serve blobs from a host of their own. Here the downloader can't reach that host.
     Row(
         "sharing-unreachable",
-        actions.registry_fails_downloader("wait", 60, path="/blobs/"),
+        actions.registry_delays_downloader(delay_s=60, path="/blobs/"),
         holders=0,
         may_use_registry=True,
         limit_s=8.0,
     ),
     Row(
         "sharing-rate-limited",
-        actions.registry_fails_downloader("status", 429, path="/manifests/"),
+        actions.registry_refuses_downloader(status=429, path="/manifests/"),
         holders=0,
         may_use_registry=True,
         limit_s=4.0,

@@ -67,7 +67,7 @@ class Trial:
 
     def prepare(self, puller_options: tuple[str, ...], registry_megabit_per_s: int | None) -> None:
         """Start everything. Wait until the holders have the image, and the puller's new mirror knows that."""
-        self.lab.heal()
+        self.lab.repair_and_start()
         self._claim_directory.mkdir()
         self.puller.rykte.process.stop()
         self.puller.rykte.options = puller_options
@@ -121,11 +121,13 @@ class Trial:
         """Break the responses of the holder that first gets a request for `path` (default: the layer)."""
         fault = self._new_fault(kind, value, owner=_FIRST_ASKED, method=method, path=path)
         for interception in self._interceptions.values():
-            interception.spoil([fault])
+            interception.set_faults([fault])
 
     def break_holder(self, holder: Node, kind: str, value: float = 0, *, method: str = "GET", path: str = "") -> None:
         """Break this holder's responses to requests for `path` (default: the layer). Replaces its earlier fault."""
-        self._interceptions[holder].spoil([self._new_fault(kind, value, owner=holder.name, method=method, path=path)])
+        self._interceptions[holder].set_faults(
+            [self._new_fault(kind, value, owner=holder.name, method=method, path=path)]
+        )
 
     def repair_holder(self, holder: Node) -> None:
         """Let this holder respond correctly again, by replacing its fault with one that matches no request."""
@@ -135,7 +137,7 @@ class Trial:
         """Give one fault to the holder that is first asked for the layer, and another fault to the other holders."""
         first_fault = self._new_fault(kind, value, owner=_FIRST_ASKED)
         for holder, interception in self._interceptions.items():
-            interception.spoil([first_fault, self._new_fault(kind_of_others, value=0, owner=holder.name)])
+            interception.set_faults([first_fault, self._new_fault(kind_of_others, value=0, owner=holder.name)])
 
     def make_puller_choose(self, holder: Node) -> None:
         """Delay the other holders' responses to probes, so that the puller chooses this holder for all content."""

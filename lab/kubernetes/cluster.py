@@ -30,10 +30,9 @@ from lab.kubernetes.registry import SANDBOX_IMAGE, SYSTEM_REGISTRY, VENDOR_REGIS
 from lab.nodes import leftovers
 from lab.nodes.command import CommandFailed, run
 from lab.nodes.network import Switch
-from lab.nodes.process import Process, inside
+from lab.nodes.process import Process, namespace_prefix
 from lab.nodes.runname import RunName
-from lab.nodes.upstream import NAME as REGISTRY
-from lab.nodes.upstream import Upstream
+from lab.nodes.upstream import REGISTRY, Upstream
 from lab.programs import cache, program
 from lab.waiting import wait_until
 
@@ -184,7 +183,7 @@ class Cluster:
             "RYKTE_CACHE": str(cache()),
             "SSL_CERT_FILE": str(self.system.certificate),
         }
-        full_command = [*inside(self.operator, self._hosts_file), *command]
+        full_command = [*namespace_prefix(self.operator, self._hosts_file), *command]
         return subprocess.Popen(full_command, stdout=subprocess.PIPE, text=True, env=environment, **popen_arguments)
 
     def helm(self, *arguments: str) -> str:
@@ -289,7 +288,7 @@ class Cluster:
         self._dns_server.start()
         self.upstream.process.start()
         self.system.start()
-        wait_until("the upstream registry answers", self.upstream.answers, timeout_s=20)
+        wait_until("the upstream registry answers", self.upstream.is_responding, timeout_s=20)
         self._push_to(self.system, SANDBOX_IMAGE, pause_image())
 
     def _start_kubernetes(self) -> None:

@@ -9,7 +9,7 @@ from uuid import uuid4
 from lab.kubernetes.registry import SANDBOX_IMAGE
 from lab.nodes.command import run
 from lab.nodes.containerd import snapshotter_for
-from lab.nodes.upstream import NAME as REGISTRY
+from lab.nodes.upstream import REGISTRY
 
 CONTAINERD_SOCKET = "/run/containerd/containerd.sock"
 #: containerd's directory of hosts.toml files.

@@ -36,8 +36,8 @@ class SystemRegistry(Upstream):
     All nodes trust `certificate`, so they need no hosts.toml for this registry, just as for a public registry.
     """
 
-    def __init__(self, home: Path, namespace: Namespace, hosts: Path) -> None:
-        super().__init__(home, namespace, hosts)
+    def __init__(self, home: Path, namespace: Namespace, etc_hosts: Path) -> None:
+        super().__init__(home, namespace, etc_hosts)
 
         self.certificate = home / "tls.crt"
         self.key = home / "tls.key"
@@ -54,10 +54,10 @@ class SystemRegistry(Upstream):
 
         config = home / "tls.yml"
         config.write_text(_TLS_CONFIG.format(home=home, port=TLS_PORT))
-        self._tls_process = Process(["docker-registry", "serve", config], namespace, hosts, self.process.log)
+        self._tls_process = Process(["docker-registry", "serve", config], namespace, etc_hosts, self.process.log)
 
     def start(self) -> None:
         self.process.start()
         self._tls_process.start()
-        wait_until("the system's registry answers", self.answers, timeout_s=20)
-        wait_until("the system's registry listens for HTTPS", partial(self.listens, TLS_PORT), timeout_s=20)
+        wait_until("the system's registry answers", self.is_responding, timeout_s=20)
+        wait_until("the system's registry listens for HTTPS", partial(self.is_listening, TLS_PORT), timeout_s=20)

@@ -27,7 +27,7 @@ from lab.kubernetes.helm import CHART, set_options
 from lab.kubernetes.node import Node
 from lab.kubernetes.registry import VENDOR_REGISTRY
 from lab.nodes.command import CommandFailed, run
-from lab.nodes.upstream import NAME as REGISTRY
+from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until, wait_until_equal
 
 NAME = "rykte"

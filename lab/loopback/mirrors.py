@@ -137,7 +137,7 @@ class LoopbackNode:
         response = requests.get(f"{self.metrics}/api/v1/explain", params={"image": name}, timeout=10)
         return response.status_code == 200 and bool(response.json()["holders"])
 
-    def sample(self, metric: str) -> float:
+    def read_metric(self, metric: str) -> float:
         """Return the sum of the samples whose line starts with `metric` (a name, or a name and its first labels)."""
         lines = requests.get(f"{self.metrics}/metrics", timeout=10).text.splitlines()
         return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith(metric))

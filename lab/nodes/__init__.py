@@ -7,6 +7,9 @@
   network.py       namespaces, and links that can be limited and cut
   process.py       a program in a namespace, and everything that it has started
   containerd.py, upstream.py, rykte.py    the three programs
+  containerd_config.py    the texts of containerd's config.toml
+  pusher.py        pushes images to the registry
+  pacing.py        limits the speed of each connection of the registry
   docker.py        Docker Engine on a node's containerd
   cri.py           pulls and removes images like the kubelet; a separate program
   image.py         creates images of any size

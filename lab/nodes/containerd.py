@@ -1,7 +1,10 @@
-"""The containerd of a node. All its files are in the node's directory, and it shares nothing with the host.
+"""Runs a real containerd for a node of the lab. It keeps all its files in the node's directory.
 
 `Release` says which build of containerd runs, `ContainerdHome` is its directory, and `Containerd` is the program
-with what tests do to it. A *chunk* is a range of a layer: containerd can be set to download several of them at once.
+with what tests do to it. `containerd_config.py` has the configuration.
+
+Two kinds of namespace occur here. A *network namespace* is the node's place in the lab's network. A *containerd
+namespace* is a separate set of images within one containerd, such as `k8s.io` for those of Kubernetes.
 """
 
 import os
@@ -11,30 +14,28 @@ from dataclasses import dataclass
 from pathlib import Path
 from subprocess import PIPE, Popen
 
-from lab.images import TestImage, write_archive
-from lab.nodes import cri
+from lab import programs
+from lab.images import TestImage, build_archive
+from lab.nodes import containerd_config, cri
 from lab.nodes.command import run
 from lab.nodes.network import Namespace
-from lab.nodes.process import Process, inside
-from lab.programs import directory
+from lab.nodes.process import Process, namespace_prefix
 from lab.waiting import wait_until
 
-CHUNK_BYTES = 1 << 20
+_KUBERNETES_NAMESPACE = "k8s.io"
 
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """One containerd release.
+    """One build of containerd."""
 
-    `in_chunks`: it downloads a layer with several requests of `CHUNK_BYTES` at the same time (2.1 and later, off by
-    default).
-    """
-
+    #: The name by which tests choose it: `containerd-SERIES`, perhaps with a suffix.
     label: str
     binary: Path
+    #: Whether it is set to download several small ranges of a layer at once, which 2.1 and later can do.
     in_chunks: bool = False
 
-    def check(self) -> str:
+    def verified_version(self) -> str:
         """Return the version. Raises `RuntimeError` if the program is missing, or is not what the label says."""
         series = self.label.split("-")[1]  # "2.4" for containerd-2.4-chunks
         if not os.access(self.binary, os.X_OK):
@@ -45,90 +46,37 @@ class Release:
         return version
 
     @property
-    def ctr(self) -> Path:
+    def ctr_binary(self) -> Path:
+        """The command-line client of this build."""
         return self.binary.with_name("ctr")
 
     def config_version(self) -> int:
         """Return the version of config.toml's format: 2 for containerd 1.x, and 3 for later releases."""
-        return 2 if self.check().startswith(("1.", "v1.")) else 3
+        return 2 if self.verified_version().startswith(("1.", "v1.")) else 3
 
 
-def _release(program: str, label: str = "", *, in_chunks: bool = False) -> Release:
-    return Release(label or program, directory(program) / "containerd", in_chunks)
+def _binary_of(program: str) -> Path:
+    """Return the path at which `lab/setup/programs.sh` installs this build."""
+    return programs.directory(program) / "containerd"
 
 
 #: The program of containerd's current long-term release. `make setup` gets it, and the clusters run it.
 LTS = "containerd-2.3"
-#: The release that the tests use unless they are told otherwise. Plain `make test` and `make demo` set the variable to
-#: Debian's build, so that they need no Go.
-DEFAULT_RELEASE = _release(LTS, "containerd-2")
-if _binary_from_environment := os.environ.get("RYKTE_TEST_CONTAINERD2"):
-    DEFAULT_RELEASE = Release("containerd-2", Path(_binary_from_environment))
+#: The release that the tests use unless they are told otherwise. It is `LTS`, or the binary that the environment
+#: variable names. Plain `make test` and `make demo` name Debian's build there, so that they need no Go.
+DEFAULT_RELEASE = Release("containerd-2", Path(os.environ.get("RYKTE_TEST_CONTAINERD2") or _binary_of(LTS)))
 #: All releases that `lab/setup/programs.sh` can get, by label.
 RELEASES = {
     release.label: release
     for release in (
-        _release("containerd-1.7"),
+        Release("containerd-1.7", _binary_of("containerd-1.7")),
         DEFAULT_RELEASE,
-        _release("containerd-2-debian"),
-        _release("containerd-2.3"),
-        _release("containerd-2.4"),
-        _release("containerd-2.4", "containerd-2.4-chunks", in_chunks=True),
+        Release("containerd-2-debian", _binary_of("containerd-2-debian")),
+        Release("containerd-2.3", _binary_of("containerd-2.3")),
+        Release("containerd-2.4", _binary_of("containerd-2.4")),
+        Release("containerd-2.4-chunks", _binary_of("containerd-2.4"), in_chunks=True),
     )
 }
-
-
-# The configuration of every containerd here. All its files are in the node's directory.
-_CONFIG_TEMPLATE = """\
-version = {version}
-root = "{home}/root"
-state = "{home}/state"
-{settings}
-
-[grpc]
-  address = "{home}/containerd.sock"
-
-[plugins."io.containerd.internal.v1.opt"]
-  path = "{home}/opt"
-"""
-
-_CRI_IN_CONFIG_VERSION_2 = """
-[plugins."io.containerd.grpc.v1.cri".containerd]
-  snapshotter = "{snapshotter}"
-
-[plugins."io.containerd.grpc.v1.cri".registry]
-  config_path = "{certs}"
-"""
-
-_CRI_IN_CONFIG_VERSION_3 = """
-[plugins."io.containerd.nri.v1.nri"]
-  disable = true
-
-[plugins."io.containerd.cri.v1.images"]
-  snapshotter = "{snapshotter}"
-
-[plugins."io.containerd.cri.v1.images".registry]
-  config_path = "{certs}"
-"""
-
-# The CRI plugin leaves pulls to the transfer service, which has its own settings.
-_SMALL_CHUNKS = f"""
-[plugins."io.containerd.transfer.v1.local"]
-  max_concurrent_downloads = 4
-  concurrent_layer_fetch_buffer = {CHUNK_BYTES}
-"""
-#: What docs/how-to/large-images.md advises. `_SMALL_CHUNKS` has smaller ones, so that small test layers have many.
-ADVISED_CHUNKS = """\
-[plugins."io.containerd.transfer.v1.local"]
-  max_concurrent_downloads = 8
-  concurrent_layer_fetch_buffer = 8388608
-"""
-_CRI_IMAGES_HEADING = '[plugins."io.containerd.cri.v1.images"]\n'
-#: What that page advises for nodes that discard layers. There, the CRI plugin pulls without the transfer service.
-ADVISED_CRI_CHUNKS = f"""\
-{_CRI_IMAGES_HEADING}  max_concurrent_downloads = 8
-  concurrent_layer_fetch_buffer = 8388608
-"""
 
 
 class ContainerdHome:
@@ -143,85 +91,88 @@ class ContainerdHome:
         self.config = path / "config.toml"
         path.mkdir(parents=True, exist_ok=True)
 
-    def command(self, version: int, settings: str = "", plugins: str = "") -> list[str]:
-        """Write the configuration with these `settings` at its top and `plugins` at its end. Return the command."""
-        self.config.write_text(_CONFIG_TEMPLATE.format(version=version, home=self.path, settings=settings) + plugins)
-        # containerd finds its shim by the PATH
+    def write_config(self, version: int, *, settings: str = "", plugins: str = "") -> None:
+        """Write config.toml in this version of the format, with `settings` at its top and `plugins` at its end."""
+        self.config.write_text(containerd_config.base_config(version, self.path, settings) + plugins)
+
+    def daemon_command(self) -> list[str]:
+        """Return the command that runs containerd with this directory's config.toml."""
+        # containerd looks for its helper program, the shim, in the PATH.
         path_variable = f"PATH={self._release.binary.parent}:{os.environ['PATH']}"
         return ["env", path_variable, str(self._release.binary), "--config", str(self.config)]
 
-    def ctr(self, namespace: str, *words: str) -> list[str]:
-        """Return a `ctr` command for this containerd. Its warnings, as about cgroup v1, would mix with the output."""
-        without_warnings = "env", "CONTAINERD_SUPPRESS_DEPRECATION_WARNINGS=true"
-        return [
-            *without_warnings,
-            str(self._release.ctr),
-            "--address",
-            str(self.socket),
-            "--namespace",
-            namespace,
-            *words,
-        ]
+    def ctr_command(self, containerd_namespace: str, *arguments: str) -> list[str]:
+        """Return a `ctr` command for this containerd. Its warnings are off, since they would mix with the output."""
+        without_warnings = ["env", "CONTAINERD_SUPPRESS_DEPRECATION_WARNINGS=true"]
+        ctr = [str(self._release.ctr_binary), "--address", str(self.socket), "--namespace", containerd_namespace]
+        return [*without_warnings, *ctr, *arguments]
 
 
 class Containerd:
-    """A node's containerd. `home` is its own directory."""
+    """A node's containerd. The constructor writes its configuration into `home`, and `process.start()` starts it."""
 
-    def __init__(self, release: Release, home: Path, namespace: Namespace, etc_hosts: Path) -> None:
-        self._namespace = namespace
+    def __init__(self, release: Release, home: Path, network_namespace: Namespace, etc_hosts: Path) -> None:
+        self._network_namespace = network_namespace
         self._etc_hosts = etc_hosts
         self._home = ContainerdHome(release, home)
         self.socket = self._home.socket
         self.content = self._home.content
         self.config = self._home.config
         self.root = home / "root"
-        #: The directory of the hosts.toml files, which containerd calls `config_path`.
-        self.certs = home / "certs.d"
-        self.certs.mkdir()
+        #: The directory of the hosts.toml files, which name each registry's mirrors. containerd calls it `config_path`.
+        self.certs_dir = home / "certs.d"
+        self.certs_dir.mkdir()
 
         version = release.config_version()
         self.snapshotter = snapshotter_for(home)
-        template = _CRI_IN_CONFIG_VERSION_2 if version == 2 else _CRI_IN_CONFIG_VERSION_3
-        plugins = template.format(certs=self.certs, snapshotter=self.snapshotter)
-        if release.in_chunks:
-            plugins += _SMALL_CHUNKS
-        command = [*self._home.command(version, plugins=plugins), "--log-level", "info"]
-        self.process = Process(command, namespace, etc_hosts, self._home.log)
+        plugins = containerd_config.node_plugins(version, self.certs_dir, self.snapshotter, in_chunks=release.in_chunks)
+        self._home.write_config(version, plugins=plugins)
+        command = [*self._home.daemon_command(), "--log-level", "info"]
+        self.process = Process(command, network_namespace, etc_hosts, self._home.log)
 
-    def discard_layers(self) -> None:
-        """Configure containerd as on EKS from its next start on: it discards layers, and `config_path` is a list."""
-        text = self.config.read_text().replace("  snapshotter =", "  discard_unpacked_layers = true\n  snapshotter =")
-        self.config.write_text(text.replace(f'"{self.certs}"', f'"{self.certs}:{self.certs}.other"'))
+    def is_responding(self) -> bool:
+        """Return whether containerd runs and is ready for pulls."""
+        return self.process.is_running() and cri.is_responding(self.socket)
 
     def use_socket(self, path: Path) -> None:
         """Let all clients, also `ctr`, connect to this socket. For a containerd with a configuration of its own."""
         self.socket = self._home.socket = path
 
-    def use_chunks(self) -> None:
-        """Give containerd the `ADVISED_CHUNKS` from its next start on."""
-        self.config.write_text(f"{self.config.read_text()}\n{ADVISED_CHUNKS}")
+    # -- changes to config.toml, which take effect at the next start ------------
 
-    def discard_layers_and_use_chunks(self) -> None:
-        """Let containerd discard layers from its next start on, and give it the `ADVISED_CRI_CHUNKS`."""
-        self.discard_layers()
-        self.config.write_text(self.config.read_text().replace(_CRI_IMAGES_HEADING, ADVISED_CRI_CHUNKS))
+    def configure_discarding(self) -> None:
+        """Configure containerd as on EKS: it discards layers after unpacking them, and `config_path` is a list."""
+        config = containerd_config.with_discarded_layers(self.config.read_text())
+        self.config.write_text(containerd_config.with_second_certs_dir(config, self.certs_dir))
+
+    def configure_chunks(self) -> None:
+        """Let containerd download several ranges of a layer at once, as Rykte's documentation advises."""
+        self.config.write_text(containerd_config.with_advised_chunks(self.config.read_text()))
+
+    def configure_discarding_and_chunks(self) -> None:
+        """Configure both. A containerd that discards layers takes its settings for chunks from another section."""
+        self.configure_discarding()
+        self.config.write_text(containerd_config.with_advised_cri_chunks(self.config.read_text()))
+
+    # -- images and content -----------------------------------------------------
 
     def blob(self, digest: str) -> Path:
         """Return the path of a complete blob."""
         return self.content / "blobs" / digest.replace(":", "/")
 
-    def ctr(self, *words: str, timeout_s: float = 60.0, namespace: str = "k8s.io") -> str:
+    def ctr(self, *arguments: str, timeout_s: float = 60.0, containerd_namespace: str = _KUBERNETES_NAMESPACE) -> str:
         """Run `ctr` on this node and return its output."""
-        return run(*inside(self._namespace, self._etc_hosts), *self._home.ctr(namespace, *words), timeout_s=timeout_s)
+        on_this_node = namespace_prefix(self._network_namespace, self._etc_hosts)
+        return run(*on_this_node, *self._home.ctr_command(containerd_namespace, *arguments), timeout_s=timeout_s)
 
-    def ctr_command(self, *words: str) -> list[str]:
-        """Return a `ctr` command for a caller that runs it in the background, outside the node's namespace."""
-        return self._home.ctr("k8s.io", *words)
+    def ctr_command(self, *arguments: str) -> list[str]:
+        """Return a `ctr` command for a caller that runs it in the background, outside the node's network namespace."""
+        return self._home.ctr_command(_KUBERNETES_NAMESPACE, *arguments)
 
     def import_as_k3s(self, name: str, image: TestImage) -> None:
         """Import an image as k3s and RKE2 do from `agent/images`: pinned, named by digest too, with source labels."""
         archive = self._home.path / "import.tar"
-        archive.write_bytes(write_archive({name: image}))
+        archive.write_bytes(build_archive({name: image}))
         # k3s does not use the transfer service, which is the default of ctr 2.
         local_flag = ["--local"] if "--local" in self.ctr("images", "import", "--help") else []
         self.ctr("images", "import", *local_flag, "--all-platforms", "--no-unpack", str(archive))
@@ -234,8 +185,12 @@ class Containerd:
             self.ctr("content", "label", str(digest), source_label)
 
     @contextmanager
-    def locking(self, ref: str) -> Iterator[None]:
-        """Keep a download open, such as `layer-DIGEST`, as a pull from a slow registry does. Other pulls must wait."""
+    def holding_download_open(self, ref: str) -> Iterator[None]:
+        """Keep a download unfinished, as a slow registry would. Pulls that need the same content must wait meanwhile.
+
+        `ref` is containerd's name for the download, such as `layer-DIGEST`.
+        """
+        # `ctr content ingest` reads the content from its input, which gets no bytes and stays open.
         with Popen(self.ctr_command("content", "ingest", ref), stdin=PIPE) as writer:
             try:
                 wait_until(
@@ -246,10 +201,6 @@ class Containerd:
                 yield
             finally:
                 writer.kill()
-
-    def answers(self) -> bool:
-        """Return whether the API responds."""
-        return self.process.is_running() and cri.answers(self.socket)
 
 
 def snapshotter_for(directory: Path) -> str:

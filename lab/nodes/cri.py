@@ -105,7 +105,7 @@ def _encode_field(number: int, payload: bytes) -> bytes:
     return bytes([number << 3 | _LENGTH_DELIMITED]) + bytes(varint) + payload
 
 
-def answers(socket: Path) -> bool:
+def is_responding(socket: Path) -> bool:
     """Return whether containerd can pull images. Its other services are ready a moment earlier."""
     if not socket.exists():
         return False

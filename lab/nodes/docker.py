@@ -39,7 +39,7 @@ class Docker:
         (self._home / "cli-plugins").symlink_to(installation / "libexec/docker/cli-plugins")
         _disable_cri(containerd)
 
-        with_private_mounts = ["sh", "-c", _MOUNT_AND_RUN, "sh", str(containerd.certs)]  # the second "sh" is $0
+        with_private_mounts = ["sh", "-c", _MOUNT_AND_RUN, "sh", str(containerd.certs_dir)]  # the second "sh" is $0
         with_docker_in_path = ["env", f"PATH={bin_directory}:{os.environ['PATH']}"]
         dockerd = [str(installation / "sbin/dockerd"), "--config-file", str(self._home / "daemon.json")]
         command = [*with_private_mounts, *with_docker_in_path, *dockerd]
@@ -67,7 +67,7 @@ class Docker:
         (self._home / "daemon.json").write_text(json.dumps(default_settings | settings))
         self.process.start()
 
-    def answers(self) -> bool:
+    def is_responding(self) -> bool:
         """Return whether the daemon responds to its client."""
         try:
             return bool(self.run("version"))

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from functools import partial
 
 from lab.nodes.node import Node
-from lab.nodes.upstream import NAME
+from lab.nodes.upstream import REGISTRY
 from lab.waiting import DEFAULT_TIMEOUT_S, wait_until
 
 _CONFIRMATION_TIMEOUT_S = 20
@@ -46,7 +46,9 @@ def wait_until_forgotten(
     )
 
 
-def wait_until_served(tag: str, *digests: str, holder: Node, at: Node | Iterable[Node], registry: str = NAME) -> None:
+def wait_until_served(
+    tag: str, *digests: str, holder: Node, at: Node | Iterable[Node], registry: str = REGISTRY
+) -> None:
     """Wait until the holder confirms `repository:tag` when the mirrors ask it, and is known to have the digests.
 
     To be known as a tag's holder is not enough: a busy node can advertise a tag before it has noticed the image's

@@ -17,8 +17,8 @@ from app.hosts.registries import DEFAULT as DEFAULT_DIRECTORY
 from lab.nodes import command
 from lab.nodes.node import Node
 from lab.nodes.rykte import COMMAND as RYKTE_COMMAND
-from lab.nodes.rykte import REGISTRY_PORT
-from lab.nodes.upstream import NAME as REGISTRY_NAME
+from lab.nodes.rykte import REGISTRY_PORT as MIRROR_PORT
+from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until_equal
 
 
@@ -33,7 +33,7 @@ class HostsOperator:
     def __init__(self, node: Node, rng: random.Random) -> None:
         self._node = node
         self._rng = rng
-        self._node_directory = node.containerd.certs
+        self._node_directory = node.containerd.certs_dir
         self._control_directory = self._node_directory.with_name("control.d")
         self._revision = 0  # counts the changes, and goes into the files so that each change is visible
         for root in self._node_directory, self._control_directory:
@@ -43,7 +43,7 @@ class HostsOperator:
         """Make one change, and return its kind."""
         self._revision += 1
         # The lab's registry is listed twice, so that the file that the pulls use changes most often.
-        name = self._rng.choice((DEFAULT_DIRECTORY, REGISTRY_NAME, REGISTRY_NAME, "other.test"))
+        name = self._rng.choice((DEFAULT_DIRECTORY, REGISTRY, REGISTRY, "other.test"))
         edits = {"file replaced": self._replace_file}
         if (self._control_directory / name).exists():
             edits |= {"host appended": self._append_host, "file edited": self._edit_file}
@@ -75,12 +75,12 @@ class HostsOperator:
 
     def _files_without_mirror(self) -> list[Path]:
         return [
-            file for file in self._node_directory.glob(f"*/{HOSTS_FILE}") if f":{REGISTRY_PORT}" not in file.read_text()
+            file for file in self._node_directory.glob(f"*/{HOSTS_FILE}") if f":{MIRROR_PORT}" not in file.read_text()
         ]
 
     def _replace_file(self, file: Path) -> None:
         file.parent.mkdir(parents=True, exist_ok=True)
-        lines = [f'server = "http://{REGISTRY_NAME}"', f'header.X-Revision = "{self._revision}"', "[host]"]
+        lines = [f'server = "http://{REGISTRY}"', f'header.X-Revision = "{self._revision}"', "[host]"]
         self._write_atomically(file, "\n".join(lines) + "\n", mode=0o644)
 
     def _append_host(self, file: Path) -> None:

@@ -56,7 +56,7 @@ class Interception:
         self.node.namespace.connect(_INTERCEPTOR_PORT).close()
         return True
 
-    def spoil(self, faults: Sequence[Fault]) -> None:
+    def set_faults(self, faults: Sequence[Fault]) -> None:
         """Set the faults for all further requests."""
         draft = self.plan.with_suffix(".draft")
         draft.write_text(json.dumps([asdict(fault) for fault in faults], default=str))
@@ -76,7 +76,7 @@ class Interception:
     def stop(self) -> None:
         """Stop the interceptor. Idempotent. After `break_file`, it stops the mirror too: only that repairs the file."""
         self._process.kill()
-        self.node.namespace.mend()
+        self.node.namespace.restore_connectivity()
         if self._broken_file_process is not None:
             self.node.rykte.process.stop()
             self._broken_file_process.kill()

@@ -4,7 +4,7 @@ Each node is a network namespace with a real containerd and a *mirror* (Rykte). 
 and the mirror gets it from other nodes, its *peers*. What no peer has comes from the registry, the *upstream*.
 
     with Lab(DEFAULT_RELEASE, ("n1", "n2")) as lab:
-        lab.heal()  # starts the registry and the containerds
+        lab.repair_and_start()  # the registry and the containerds
         lab.start_mirrors()
         lab.upstream.push(Image.of("app", 1000), "team/app", "v1")
         lab.nodes["n1"].pull("team/app:v1")
@@ -29,7 +29,7 @@ from lab.nodes.node import Node
 from lab.nodes.process import Process
 from lab.nodes.runname import RunName
 from lab.nodes.rykte import Rykte
-from lab.nodes.upstream import NAME, PORT, Upstream
+from lab.nodes.upstream import REGISTRY, UPSTREAM_PORT, Upstream
 from lab.waiting import wait_until, wait_until_equal
 
 _SUBNET = "10.77.0"
@@ -42,13 +42,13 @@ _CLOSED_PORT = 1
 #: The hosts have no DNS server. The made-up registry of `rykte doctor` gets an address at which nobody listens.
 _ETC_HOSTS = f"""\
 127.0.0.1 localhost
-{_REGISTRY_ADDRESS} {NAME.partition(":")[0]}
+{_REGISTRY_ADDRESS} {REGISTRY.partition(":")[0]}
 127.0.0.2 {DOCTOR_REGISTRY}
 """
 _HOSTS_TOML_WITHOUT_MIRROR = f"""\
-server = "http://{NAME}"
+server = "http://{REGISTRY}"
 
-[host."http://{NAME}"]
+[host."http://{REGISTRY}"]
   capabilities = ["pull", "resolve"]
 """
 
@@ -83,8 +83,8 @@ class Lab:
         self.directory = leftovers.directory_of(self.name)
         self.directory.mkdir()
         #: The file that all programs of the lab see as /etc/hosts.
-        self._hosts = self.directory / "hosts"
-        self._hosts.write_text(_ETC_HOSTS)
+        self._etc_hosts = self.directory / "hosts"
+        self._etc_hosts.write_text(_ETC_HOSTS)
         #: The keys of all mirrors, which serve only clients with a credential.
         self.key_file = self.directory / "keys"
         self.key_file.touch(mode=0o600)
@@ -92,7 +92,7 @@ class Lab:
 
         self._switch = Switch.create(self.name)
         self.upstream = Upstream(
-            self.directory / "upstream", self._switch.plug_in("upstream", _REGISTRY_ADDRESS), self._hosts
+            self.directory / "upstream", self._switch.plug_in("upstream", _REGISTRY_ADDRESS), self._etc_hosts
         )
 
         self.nodes: dict[str, Node] = {}
@@ -123,13 +123,13 @@ class Lab:
 
         release = self._releases[number % len(self._releases)]
         engine = self._engines[number % len(self._engines)]
-        containerd = Containerd(release, home, namespace, self._hosts)
-        agent = Agent(name, home, namespace, self._hosts) if engine == "serf" else None
+        containerd = Containerd(release, home, namespace, self._etc_hosts)
+        agent = Agent(name, home, namespace, self._etc_hosts) if engine == "serf" else None
         rykte = Rykte(
             name,
             home,
             namespace,
-            self._hosts,
+            self._etc_hosts,
             containerd,
             seeds=[_node_address(seed) for seed in range(_SEED_NODE_COUNT)],
             agent=agent,
@@ -144,20 +144,20 @@ class Lab:
 
     def new_process(self, command: Sequence[str], namespace: Namespace, *, log_name: str) -> Process:
         """Return a further program for one of the lab's hosts. The caller starts and stops it."""
-        return Process(command, namespace, self._hosts, self.directory / log_name)
+        return Process(command, namespace, self._etc_hosts, self.directory / log_name)
 
     def interception(self, node: Node) -> Interception:
         """Return an `Interception` for this node. The caller starts it."""
-        return Interception(node, self.directory / node.name, self._hosts)
+        return Interception(node, self.directory / node.name, self._etc_hosts)
 
     def docker(self, node: Node) -> Docker:
         """Return a Docker daemon for this node, whose containerd must not run yet. The caller starts and stops it."""
-        return Docker(node.containerd, node.namespace, self._hosts)
+        return Docker(node.containerd, node.namespace, self._etc_hosts)
 
     def start_upstream(self) -> None:
         """Start the registry and wait until it responds. Does nothing if it runs."""
         self.upstream.process.start()
-        wait_until("the upstream registry answers", self.upstream.answers)
+        wait_until("the upstream registry answers", self.upstream.is_responding)
 
     def start_containerds(self, *names: str) -> None:
         """Start the containerds of these nodes (default: all) and wait until they respond."""
@@ -165,12 +165,12 @@ class Lab:
         for node in nodes:
             node.containerd.process.start()
         for node in nodes:
-            wait_until(f"containerd of {node.name} answers", node.containerd.answers, timeout_s=20)
+            wait_until(f"containerd of {node.name} answers", node.containerd.is_responding, timeout_s=20)
 
-    def without_mirrors(self, *names: str) -> None:
+    def bypass_mirrors(self, *names: str) -> None:
         """Make the containerds of these nodes (default: all) use the registry directly."""
         for name in names or self.nodes:
-            directory = self.nodes[name].containerd.certs / NAME
+            directory = self.nodes[name].containerd.certs_dir / REGISTRY
             directory.mkdir(exist_ok=True)
             (directory / "hosts.toml").write_text(_HOSTS_TOML_WITHOUT_MIRROR)
 
@@ -203,10 +203,10 @@ class Lab:
         self.start_mirrors(*names)
         return [self.nodes[name] for name in names]
 
-    def heal(self) -> None:
-        """Repair all links, and start the registry and all containerds."""
+    def repair_and_start(self) -> None:
+        """Undo all faults and limits of the nodes' links. Start the registry and each containerd that does not run."""
         for node in self.nodes.values():
-            node.namespace.mend()
+            node.namespace.restore_connectivity()
             node.namespace.full_speed()
         self.start_upstream()
         self.start_containerds()
@@ -226,11 +226,11 @@ class Lab:
     def registry_refusing_connections(self, *nodes: Node) -> Iterator[None]:
         """Let the registry refuse new connections of these nodes (default: all). The test can still push."""
         for node in nodes or self.nodes.values():
-            self.upstream.namespace.redirect(PORT, _CLOSED_PORT, source=node.namespace.address)
+            self.upstream.namespace.redirect(UPSTREAM_PORT, _CLOSED_PORT, source=node.namespace.address)
         try:
             yield
         finally:
-            self.upstream.namespace.mend()
+            self.upstream.namespace.restore_connectivity()
 
     def pull_from_peers(self, node: Node, reference: str) -> None:
         """Pull an image while the registry is stopped.

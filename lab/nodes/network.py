@@ -84,7 +84,7 @@ class Namespace:
         self.address = address
         self._link_ends = ((name, "eth0"), port)
         self._limited_ends: set[tuple[str, str]] = set()
-        self._needs_mending = False
+        self._may_be_impaired = False
 
     @property
     def path(self) -> Path:
@@ -160,17 +160,17 @@ class Namespace:
 
     def unplug(self) -> None:
         """Take the link down. Unlike after `cut`, the programs on this host see it."""
-        self._needs_mending = True
+        self._may_be_impaired = True
         _run_ip_commands(self.name, "link set eth0 down")
 
-    def mend(self) -> None:
+    def restore_connectivity(self) -> None:
         """Undo `cut`, each `drop_…`, `reset_local`, `redirect`, `queue_packets` and `unplug`, if there was any."""
-        if self._needs_mending:
+        if self._may_be_impaired:
             self._iptables("-F", "INPUT")
             self._iptables("-F", "OUTPUT")
             self._iptables("-t", "nat", "-F", "PREROUTING")
             _run_ip_commands(self.name, *_LINK_UP)
-            self._needs_mending = False
+            self._may_be_impaired = False
 
     def forget_rules(self) -> None:
         """Delete all firewall rules, as a restart of the machine does."""
@@ -220,7 +220,7 @@ class Namespace:
         return True
 
     def _iptables(self, *words: str) -> None:
-        self._needs_mending = True
+        self._may_be_impaired = True
         run("ip", "netns", "exec", self.name, "iptables", "-w", *words)
 
 

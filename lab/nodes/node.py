@@ -14,7 +14,7 @@ from lab.nodes.cri import Call, Outcome
 from lab.nodes.image import Image
 from lab.nodes.network import Namespace
 from lab.nodes.rykte import Rykte
-from lab.nodes.upstream import NAME
+from lab.nodes.upstream import REGISTRY
 
 
 class PullFailed(AssertionError):
@@ -48,7 +48,7 @@ class Node:
 
         `login` is USER:PASSWORD.
         """
-        return Call(self.containerd.socket, "PullImage", f"{NAME}/{reference}", timeout_s, login)
+        return Call(self.containerd.socket, "PullImage", f"{REGISTRY}/{reference}", timeout_s, login)
 
     def try_pull(self, reference: str, timeout_s: float = 60.0, login: str = "") -> Outcome:
         """Pull an image and return the result, also if it fails. The next attempt may follow at once."""
@@ -76,12 +76,12 @@ class Node:
 
     def pull_by_ctr(self, reference: str, *options: str) -> None:
         """Pull an image with containerd's command `ctr`. Raises `CommandFailed`."""
-        certs = str(self.containerd.certs)
-        self.containerd.ctr("image", "pull", "--hosts-dir", certs, *options, f"{NAME}/{reference}")
+        certs = str(self.containerd.certs_dir)
+        self.containerd.ctr("image", "pull", "--hosts-dir", certs, *options, f"{REGISTRY}/{reference}")
 
     def remove(self, reference: str) -> None:
         """Remove an image with all its names by CRI. Raises `RuntimeError`."""
-        outcome = Call(self.containerd.socket, "RemoveImage", f"{NAME}/{reference}", timeout_s=30).outcome()
+        outcome = Call(self.containerd.socket, "RemoveImage", f"{REGISTRY}/{reference}", timeout_s=30).outcome()
         if not outcome.ok:
             raise RuntimeError(f"{self.name}: remove {reference}: {outcome.status}: {outcome.message}")
 
@@ -105,7 +105,7 @@ class Node:
 
     def points_to(self, reference: str) -> str:
         """Return the digest to which `repository:tag` points in the node's containerd."""
-        rows = self.containerd.ctr("images", "list", f"name=={NAME}/{reference}").splitlines()[1:]
+        rows = self.containerd.ctr("images", "list", f"name=={REGISTRY}/{reference}").splitlines()[1:]
         if not rows:
             raise RuntimeError(f"{self.name} has no image {reference}")
         _name, _media_type, digest, *_ = rows[0].split()

@@ -1,6 +1,6 @@
 """Runs a program on one of the lab's hosts, with its output in a file. Stops it together with all that it started.
 
-A *host* is a network namespace. The lab has no DNS server, so each program sees the file `hosts` as /etc/hosts.
+A *host* is a network namespace. The lab has no DNS server, so each program sees the file `etc_hosts` as /etc/hosts.
 """
 
 import os
@@ -17,22 +17,22 @@ from lab.nodes.network import Namespace
 _MOUNT_HOSTS_AND_RUN = 'mount --bind "$1" /etc/hosts && shift && exec "$@"'
 
 
-def inside(namespace: Namespace, hosts: Path) -> list[str]:
+def namespace_prefix(namespace: Namespace, etc_hosts: Path) -> list[str]:
     """Return a command prefix that runs a program in this namespace, without an additional process."""
     enter_network = ["nsenter", f"--net={namespace.path}"]
     hide_mounts_from_machine = ["unshare", "--mount", "--propagation", "private"]
-    replace_etc_hosts = ["sh", "-c", _MOUNT_HOSTS_AND_RUN, "sh", str(hosts)]  # the second "sh" is the script's $0
+    replace_etc_hosts = ["sh", "-c", _MOUNT_HOSTS_AND_RUN, "sh", str(etc_hosts)]  # the second "sh" is the script's $0
     return [*enter_network, *hide_mounts_from_machine, *replace_etc_hosts]
 
 
 class Process:
     """One program, which can be stopped and started again. Each start appends to the same log."""
 
-    def __init__(self, command: Sequence[str | Path], namespace: Namespace, hosts: Path, log: Path) -> None:
+    def __init__(self, command: Sequence[str | Path], namespace: Namespace, etc_hosts: Path, log: Path) -> None:
         #: A test can change this between two starts.
         self.command = [str(word) for word in command]
         self._namespace = namespace
-        self._etc_hosts = hosts
+        self._etc_hosts = etc_hosts
         self.log = log
         self._popen: subprocess.Popen[bytes] | None = None
 
@@ -69,7 +69,7 @@ class Process:
         self._append_to_log(f"start: {' '.join(self.command)}")
         with self.log.open("ab") as log_file:
             self._popen = subprocess.Popen(
-                [*die_with_parent, *inside(self._namespace, self._etc_hosts), *launcher, *self.command],
+                [*die_with_parent, *namespace_prefix(self._namespace, self._etc_hosts), *launcher, *self.command],
                 stdin=subprocess.DEVNULL,
                 stdout=log_file,
                 stderr=log_file,

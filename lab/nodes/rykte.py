@@ -22,8 +22,8 @@ from lab.nodes.agent import RPC_PORT, Agent
 from lab.nodes.containerd import Containerd
 from lab.nodes.http import Answer, ask
 from lab.nodes.network import Namespace
-from lab.nodes.process import Process, inside
-from lab.nodes.upstream import NAME
+from lab.nodes.process import Process, namespace_prefix
+from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until
 
 GOSSIP_PORT = 7946
@@ -58,7 +58,7 @@ class Rykte:
 
         command: list[str | Path] = [COMMAND, "serve", "--node-name", node, "--advertise-addr", namespace.address]
         command += ["--store", "containerd", "--containerd-socket", containerd.socket]
-        command += ["--containerd-config", containerd.config, "--certs-dir", containerd.certs]
+        command += ["--containerd-config", containerd.config, "--certs-dir", containerd.certs_dir]
         command += ["--bootstrap", "static", "--bootstrap-peers", ",".join(seeds)]
         if immutable_tags:
             command += ["--immutable-tags", immutable_tags]
@@ -83,13 +83,13 @@ class Rykte:
         """The `Authorization` header of the node's containerd, made from the first key in the file."""
         return bearer_header(read_http_keys(self.key_file)[0])
 
-    def add_to_containerd(self, registry: str = f"http://{NAME}") -> None:
+    def add_to_containerd(self, registry: str = f"http://{REGISTRY}") -> None:
         """Write the node's hosts.toml: the mirror first, then the registry itself."""
         self.mirror_add("--mirror", f"http://127.0.0.1:{REGISTRY_PORT}", "--key-file", self.key_file, registry=registry)
 
-    def mirror_add(self, *options: str | Path, registry: str = f"http://{NAME}") -> None:
+    def mirror_add(self, *options: str | Path, registry: str = f"http://{REGISTRY}") -> None:
         """Run `rykte mirror add` with these options."""
-        target_options = ["--certs-dir", str(self._containerd.certs), "--registry", registry]
+        target_options = ["--certs-dir", str(self._containerd.certs_dir), "--registry", registry]
         # run the command in this process, because starting a new one would take longer than the command itself
         with redirect_stdout(io.StringIO()):  # keep this output out of the benchmarks' tables
             cli.main(["mirror", "add", *target_options, *map(str, options)], standalone_mode=False)
@@ -103,7 +103,7 @@ class Rykte:
 
         arguments = ["mirror", "add", "--watch", "--remove-on-stop", "--replace", "--registry", "_default"]
         arguments += ["--mirror", f"http://127.0.0.1:{REGISTRY_PORT}"]
-        arguments += ["--certs-dir", str(self._containerd.certs), "--key-file", str(self.key_file)]
+        arguments += ["--certs-dir", str(self._containerd.certs_dir), "--key-file", str(self.key_file)]
         arguments += ["--exchange-dir", str(exchange_directory)]
         self.watch_hosts.command = [str(word) for word in (COMMAND, *arguments, *options)]
         self.watch_hosts.start()
@@ -146,13 +146,13 @@ class Rykte:
         """
         return self.api("doctor", timeout_s=60)
 
-    def doctor(self, *options: str | Path, before: Sequence[str] = ()) -> tuple[int, Any]:
-        """Run `rykte doctor` and return its exit code and JSON. `before` are the words of a command that runs it."""
-        return self.run("doctor", *options, before=before)
+    def doctor(self, *options: str | Path, launcher: Sequence[str] = ()) -> tuple[int, Any]:
+        """Run `rykte doctor` and return its exit code and JSON. `launcher` is a command that runs it, if any."""
+        return self.run("doctor", *options, launcher=launcher)
 
-    def run(self, name: str, *options: str | Path, before: Sequence[str] = ()) -> tuple[int, Any]:
+    def run(self, name: str, *options: str | Path, launcher: Sequence[str] = ()) -> tuple[int, Any]:
         """Run a command of `rykte` on the node, and return its exit code and JSON."""
-        command = [*inside(self._namespace, self._etc_hosts), *before, COMMAND, name, "--json", *options]
+        command = [*namespace_prefix(self._namespace, self._etc_hosts), *launcher, COMMAND, name, "--json", *options]
         completed = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
         if not completed.stdout:
             raise RuntimeError(f"rykte {name}: exit {completed.returncode}: {completed.stderr}")
@@ -164,7 +164,7 @@ class Rykte:
         except OSError:
             return False
 
-    def registry(self, method: str, path: str, headers: Mapping[str, str] | None = None, ns: str = NAME) -> Answer:
+    def registry(self, method: str, path: str, headers: Mapping[str, str] | None = None, ns: str = REGISTRY) -> Answer:
         """Send containerd's request to the mirror, for the lab's registry or another one."""
         headers = {"Authorization": self.token, **(headers or {})}
         return ask(self._namespace, REGISTRY_PORT, method, f"/v2/{path}?ns={ns}", headers=headers)
@@ -196,7 +196,7 @@ class Rykte:
         """Return the names of the nodes that have the content according to this mirror, its own node included."""
         return {holder["node"] for holder in self.api(f"explain?image={reference}")["holders"]}
 
-    def sample(self, name: str, /, **labels: str) -> float:
+    def read_metric(self, name: str, /, **labels: str) -> float:
         """Return the sum of a metric's samples with these labels, or 0.0 if there is none."""
         time.sleep(1)  # the mirror updates its metrics once per second
         body = ask(self._namespace, METRICS_PORT, "GET", "/metrics").body.decode()

@@ -16,7 +16,7 @@ import pytest
 
 from lab.built_image import BuiltImage, build_image
 from lab.docs.blocks import shell_blocks
-from lab.images import OCI_CONFIG, TestBlob, TestImage, build_manifest, write_archive
+from lab.images import OCI_CONFIG, TestBlob, TestImage, build_archive, build_manifest
 from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.disk import KUBEADM
 from lab.kubernetes.helm import CHART
@@ -57,7 +57,7 @@ def run_as_root(node: Node, block: str, files: Mapping[str, bytes] | None = None
 
 def import_image(node: Node, name: str, image: TestImage) -> None:
     (block,) = shell_blocks(PAGE, "Import an image")
-    run_as_root(node, block, {"app.tar": write_archive({name: image})})
+    run_as_root(node, block, {"app.tar": build_archive({name: image})})
 
 
 def import_rykte(node: Node, built_image: BuiltImage, version: str) -> None:
@@ -75,7 +75,7 @@ def import_rykte(node: Node, built_image: BuiltImage, version: str) -> None:
     image = assemble_image(config, [*layers, *top.layers])
 
     (block,) = shell_blocks(PAGE, "What each node needs", {"TAG": version})
-    run_as_root(node, block, {"rykte.tar": write_archive({f"{RYKTE_REPOSITORY}:{version}": image})})
+    run_as_root(node, block, {"rykte.tar": build_archive({f"{RYKTE_REPOSITORY}:{version}": image})})
 
 
 class App:
@@ -211,7 +211,7 @@ def rolled_back_app(cluster: Cluster, rykte: Release) -> App:
     bring_to_both_nodes(cluster, rykte, app, app.new_build)
 
     (roll_back,) = app.page_blocks("Replace an image")
-    run_as_root(cluster.nodes[IMPORTER], roll_back, {"app-old.tar": write_archive({app.tag: app.old_build})})
+    run_as_root(cluster.nodes[IMPORTER], roll_back, {"app-old.tar": build_archive({app.tag: app.old_build})})
     wait_until_tag_resolves(rykte, PULLER, app.rollback_tag, app.old_build)
     return app
 

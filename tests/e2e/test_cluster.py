@@ -49,7 +49,7 @@ from lab.nodes import leftovers
 from lab.nodes.command import CommandFailed
 from lab.nodes.http import ask
 from lab.nodes.rykte import REGISTRY_PORT as MIRROR_PORT
-from lab.nodes.upstream import NAME as REGISTRY
+from lab.nodes.upstream import REGISTRY
 from lab.programs import program
 from lab.waiting import wait_until, wait_until_equal
 from tests.e2e.certs_dirs import (
@@ -350,7 +350,7 @@ def test_a_pods_events_tell_a_missing_secret_from_an_outage(cluster: Cluster, ry
         FailingPod("outage-digest", "n3", by_digest, "connection refused"),
     ]
 
-    with cluster.upstream.login_needed(), registry_refusing(cluster, ["n3"]):
+    with cluster.upstream.requiring_login(), registry_refusing(cluster, ["n3"]):
         assert_events_name_the_causes(cluster, pods)
 
 
@@ -434,7 +434,7 @@ def test_the_runbook_starts_pods_that_the_registry_refuses_until_its_rollback(cl
     pull(cluster.nodes["n1"], image)
     (let_cluster_resolve_tags,) = shell_blocks("docs/how-to/runbooks.md", "Start pods without the registry")
 
-    with cluster.upstream.login_needed():
+    with cluster.upstream.requiring_login():
         cluster.run_shell(let_cluster_resolve_tags)
         rykte.wait_until_holder_is_known("n2", image)
         cluster.run_pod("switched", "n2", image)
@@ -700,7 +700,7 @@ def test_with_a_strict_registry_a_pod_needs_the_secret_of_an_image_on_its_own_no
     by_digest = f"{REGISTRY}/test/private@{image.target.digest}"
     secrets = create_pull_secret(cluster, "login", REGISTRY)
 
-    with cluster.upstream.login_needed():
+    with cluster.upstream.requiring_login():
         cluster.run_pod("with-secret", "n1", by_tag, imagePullSecrets=secrets)
         cluster.wait_for_pod("with-secret")
 

@@ -28,9 +28,7 @@ from lab.kubernetes.release import AUTOSCALED, IMAGE, LAB_VALUES_FOR_DOCS, NAMES
 from lab.nodes.command import CommandFailed
 from lab.nodes.image import MEBIBYTE
 from lab.nodes.rykte import REGISTRY_PORT as MIRROR_PORT
-from lab.nodes.upstream import NAME as REGISTRY
-from lab.nodes.upstream import PORT as UPSTREAM_PORT
-from lab.nodes.upstream import Upstream
+from lab.nodes.upstream import REGISTRY, UPSTREAM_PORT, Upstream
 from lab.waiting import wait_until
 from tests.e2e.workloads import CLOSED_PORT, PushedImage, pull, push_runnable_image
 
@@ -105,7 +103,7 @@ def refusing_everybody(registry: Upstream, port: int) -> Iterator[None]:
     try:
         yield
     finally:
-        registry.namespace.mend()
+        registry.namespace.restore_connectivity()
 
 
 # --- The initial nodes

@@ -27,7 +27,7 @@ from lab.kubernetes.images import hijacking_image, pause_image
 from lab.kubernetes.release import IMAGE as RYKTE_IMAGE
 from lab.kubernetes.release import Release
 from lab.nodes.command import CommandFailed
-from lab.nodes.upstream import NAME as REGISTRY
+from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until, wait_until_equal
 from tests.e2e.workloads import (
     NO_CREDENTIALS,
@@ -153,7 +153,7 @@ def registry_hanging(cluster: Cluster) -> Iterator[None]:
     try:
         yield
     finally:
-        cluster.upstream.namespace.mend()
+        cluster.upstream.namespace.restore_connectivity()
 
 
 @contextmanager
@@ -180,7 +180,7 @@ def test_the_registry_sends_one_copy_and_the_update_pulls_nothing(cluster: Clust
     name = cluster.push(image, "test/new")
     (layer,) = image.layers
 
-    with cluster.upstream.login_needed():
+    with cluster.upstream.requiring_login():
         output = pre_pull.run("daemonset/agent", name)
         cluster.kubectl("set", "image", "daemonset/agent", f"main={name}")
         cluster.kubectl("rollout", "status", "daemonset/agent")
@@ -239,7 +239,7 @@ def test_a_wrong_name_or_a_missing_secret_fails_the_command_and_leaves_the_workl
     }
 
     # Each run waits for the kubelet's second attempt, so they run side by side.
-    with cluster.upstream.login_needed():
+    with cluster.upstream.requiring_login():
         outputs = at_once(lambda arguments: pre_pull.run_expecting_pull_error(*arguments), list(error_by_arguments))
 
     for error, output in zip(error_by_arguments.values(), outputs, strict=True):

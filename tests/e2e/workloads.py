@@ -14,8 +14,7 @@ from lab.kubernetes.node import Node
 from lab.nodes.cri import Outcome
 from lab.nodes.image import MEBIBYTE
 from lab.nodes.puller import Puller
-from lab.nodes.upstream import LOGIN
-from lab.nodes.upstream import PORT as UPSTREAM_PORT
+from lab.nodes.upstream import LOGIN, UPSTREAM_PORT
 from lab.waiting import wait_until
 
 #: Nothing listens on this port, so a connection that is redirected to it is refused.
@@ -53,7 +52,7 @@ def registry_refusing(cluster: Cluster, nodes: Iterable[str]) -> Iterator[None]:
     try:
         yield
     finally:
-        cluster.upstream.namespace.mend()
+        cluster.upstream.namespace.restore_connectivity()
 
 
 # --- Pulls without a pod

@@ -125,7 +125,7 @@ class CheckedNode:
         self.registry = MisbehavingRegistry()
         containerd = self.node.containerd
         self.api = cleanup.enter_context(closing(ContainerdApi(containerd.socket, "k8s.io")))
-        self.check = RegistryChecker(self.api, partial(find_routes, containerd.certs, containerd.config))
+        self.check = RegistryChecker(self.api, partial(find_routes, containerd.certs_dir, containerd.config))
         self._listen_in_place_of_mirror()
 
         certificate, key = create_certificate(lab.directory, "own", hosts=[HOST])
@@ -164,7 +164,7 @@ class CheckedNode:
         self._cleanup.callback(server.stop, 0)
 
     def _write_hosts_file(self, port: int, setting: str) -> None:
-        directory = self.node.containerd.certs / f"{HOST}:{port}"
+        directory = self.node.containerd.certs_dir / f"{HOST}:{port}"
         directory.mkdir(exist_ok=True)
         (directory / "hosts.toml").write_text(f"{setting}\n[host]")
 

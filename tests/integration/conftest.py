@@ -61,7 +61,7 @@ def _interrupt(signum: int, frame: FrameType | None) -> None:
 def release(request: pytest.FixtureRequest) -> Release:
     """The containerd release to test with. If it is not installed, the tests fail and name the fix."""
     found: Release = request.param
-    print(f"{found.label} is {found.check()}")
+    print(f"{found.label} is {found.verified_version()}")
     return found
 
 

@@ -47,7 +47,7 @@ class LocalContainerd:
     """A containerd that can be started and stopped repeatedly."""
 
     def __init__(self, release: Release, home: Path) -> None:
-        release.check()
+        release.verified_version()
         self.release = release
         self._home = ContainerdHome(release, home)
         self.socket = self._home.socket
@@ -61,8 +61,9 @@ class LocalContainerd:
 
     def start(self) -> None:
         """Start containerd and wait until its API responds."""
+        self._home.write_config(_CONFIG_VERSION, settings=_SETTINGS)
         command = ["unshare", "--mount", "--propagation", "private", "setpriv", "--pdeathsig", "KILL"]
-        command += self._home.command(_CONFIG_VERSION, _SETTINGS)
+        command += self._home.daemon_command()
         with self._home.log.open("ab") as log:
             self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         version = self._channel.unary_unary("/containerd.services.version.v1.Version/Version")
@@ -154,7 +155,7 @@ class LocalContainerd:
 
     def ctr(self, namespace: str, *words: str, stdin: bytes = b"") -> str:
         """Run `ctr` and return its output."""
-        command = self._home.ctr(namespace, *words)
+        command = self._home.ctr_command(namespace, *words)
         return subprocess.run(command, input=stdin, capture_output=True, check=True, timeout=60).stdout.decode()
 
     def _write(self, namespace: str, requests: list[bytes]) -> None:

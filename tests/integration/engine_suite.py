@@ -10,7 +10,7 @@ from lab.nodes.holders import wait_until_known
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.upstream import NAME
+from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until
 
 #: An agent finds a dead member after about 6 s, and reports members up to 3 s late.
@@ -32,7 +32,7 @@ def wait_until_all_know(lab: Lab, holder: Node, name: str, image: Image, *, has_
 
     The tag is checked last, because containerd names an image only when it is complete.
     """
-    tags = [f"{NAME}/team/{name}:v1"] if has_tag else []
+    tags = [f"{REGISTRY}/team/{name}:v1"] if has_tag else []
     wait_until_known(*image.digests, *tags, holder=holder, at=lab.nodes.values(), timeout_s=_SEEN_S)
 
 
@@ -48,7 +48,7 @@ class EngineSuite:
     @pytest.fixture
     def lab(self, shared_lab: Lab) -> Lab:
         """A running lab whose mirrors know each other."""
-        shared_lab.heal()
+        shared_lab.repair_and_start()
         shared_lab.start_mirrors()
         return shared_lab
 

@@ -23,7 +23,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from lab.nodes.upstream import LOGIN, NAME, PORT
+from lab.nodes.upstream import LOGIN, REGISTRY, UPSTREAM_PORT
 from lab.waiting import wait_until
 
 if TYPE_CHECKING:  # the program starts faster without this import
@@ -34,8 +34,8 @@ Plan = Mapping[str, int | None]
 #: In place of a status: the request waits until the plan changes.
 HOLD = 0
 
-_FRONT_DOOR_PORT = PORT + 1
-_CHALLENGE = {"WWW-Authenticate": f'Bearer realm="http://{NAME}/token",service="lab"'}
+_FRONT_DOOR_PORT = UPSTREAM_PORT + 1
+_CHALLENGE = {"WWW-Authenticate": f'Bearer realm="http://{REGISTRY}/token",service="lab"'}
 _RIGHT_LOGIN = f"Basic {base64.b64encode(LOGIN.encode()).decode()}"
 
 
@@ -51,15 +51,15 @@ def behind_front_door(lab: "Lab") -> Iterator[Callable[[Plan], None]]:
         draft.replace(plan_file)
 
     set_plan({})
-    command = [sys.executable, "-m", __name__, str(_FRONT_DOOR_PORT), str(PORT), str(plan_file)]
+    command = [sys.executable, "-m", __name__, str(_FRONT_DOOR_PORT), str(UPSTREAM_PORT), str(plan_file)]
     proxy = lab.new_process(command, namespace, log_name="front-door.log")
     proxy.start()
     try:
         wait_until("the front door listens", partial(namespace.is_listening, _FRONT_DOOR_PORT), timeout_s=20)
-        namespace.redirect(PORT, _FRONT_DOOR_PORT)
+        namespace.redirect(UPSTREAM_PORT, _FRONT_DOOR_PORT)
         yield set_plan
     finally:
-        namespace.mend()
+        namespace.restore_connectivity()
         proxy.stop()
 
 

@@ -114,7 +114,7 @@ class Judge:
         proxy = f"http://127.0.0.1:{self._proxy.server_port}"
         environment = {"HTTP_PROXY": proxy, "HTTPS_PROXY": proxy, "SSL_CERT_FILE": f"{self._home}/public.crt"}
         environment["SSL_CERT_DIR"] = str(self._certs)  # reading the system's certificates would take most of the time
-        command = [str(self._release.ctr), "content", "fetch-object", "--hosts-dir", str(self._certs)]
+        command = [str(self._release.ctr_binary), "content", "fetch-object", "--hosts-dir", str(self._certs)]
         command.append(f"{REGISTRY}/a/b{name}")
         done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
         assert "failed to decode" not in done.stderr, f"containerd ignores the file: {done.stderr}"

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from app.cli import cli
 from lab.images import build_image, tar_layer
-from lab.nodes.process import inside
+from lab.nodes.process import namespace_prefix
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.waiting import wait_until
 from tests.integration.machines import Machine, Network
@@ -43,7 +43,7 @@ class MirrorPair:
 
     def run(self, machine: Machine, *command: str | Path) -> subprocess.CompletedProcess[str]:
         """Run a client on this machine."""
-        words = [*inside(machine.namespace, self.net.hosts), *command]
+        words = [*namespace_prefix(machine.namespace, self.net.hosts), *command]
         return subprocess.run(words, capture_output=True, text=True, timeout=120, check=False)
 
     def copy(self, machine: Machine, name: str, target: Path, password: str | None = None) -> str:

@@ -27,10 +27,10 @@ from gevent.pywsgi import WSGIHandler, WSGIServer
 
 from lab.nodes.image import MANIFEST_TYPE, Document, Image
 from lab.nodes.lab import Lab
-from lab.nodes.upstream import LOGIN, NAME
+from lab.nodes.upstream import LOGIN, REGISTRY
 from tests.integration.certificates import server_context
 
-HOST = NAME.partition(":")[0]
+HOST = REGISTRY.partition(":")[0]
 #: The certificate that all nodes trust as if it came from a public CA.
 TRUSTED = "trusted"
 #: A certificate that no node trusts.
@@ -117,7 +117,7 @@ class ScriptedRegistry:
         self._server.start()
         for node in self._lab.nodes.values():
             needs_file = node.rykte.process.is_running() and not node.rykte.watch_hosts.is_running()
-            if needs_file and not (node.containerd.certs / self.name).exists():
+            if needs_file and not (node.containerd.certs_dir / self.name).exists():
                 node.rykte.add_to_containerd(self.name)
         return self
 

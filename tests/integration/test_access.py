@@ -165,7 +165,7 @@ def impostor_in_place_of(machine: Machine, net: Network) -> Iterator[Path]:
         yield request_log
     finally:
         attacker.stop()
-        machine.namespace.mend()
+        machine.namespace.restore_connectivity()
 
 
 def logged_head_requests(request_log: Path) -> list[tuple[str, dict[str, str]]]:

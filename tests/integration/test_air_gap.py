@@ -8,14 +8,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from lab.images import TestImage, build_image, build_index, tar_layer, write_archive
+from lab.images import TestImage, build_archive, build_image, build_index, tar_layer
 from lab.nodes.containerd import Release
 from lab.nodes.cri import Call, Outcome
 from lab.nodes.holders import wait_until_known
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.rykte import REGISTRY_PORT
-from lab.nodes.upstream import NAME
+from lab.nodes.upstream import REGISTRY
 
 LAST_YEAR = "2025-01-01T00:00:00Z"
 THIS_YEAR = "2026-01-01T00:00:00Z"
@@ -44,7 +44,7 @@ def make_image(content: str, *, created: str = THIS_YEAR, platform: str = "linux
 def import_image(lab: Lab, node: Node, name: str, image: TestImage) -> None:
     """Import all platforms of the image on the node, and wait until the node `empty` knows who has the image."""
     archive = lab.directory / "archive.tar"
-    archive.write_bytes(write_archive({name: image}))
+    archive.write_bytes(build_archive({name: image}))
     # Without `--local`, ctr 2 uses the transfer service, which skips foreign platforms.
     local_option = () if lab.release.label.startswith("containerd-1") else ("--local",)
     node.containerd.ctr("images", "import", *local_option, "--all-platforms", "--no-unpack", str(archive))
@@ -58,7 +58,7 @@ def try_pull(node: Node, full_name: str) -> Outcome:
 def test_an_old_archive_does_not_replace_a_newer_build(shared_lab: Lab) -> None:
     """Even the node that has imported the old archive last gets the newer build at its next pull."""
     first, second, empty = shared_lab.nodes.values()
-    name = f"{NAME}/shop/web:stable"
+    name = f"{REGISTRY}/shop/web:stable"
     new_build = make_image("new web")
     import_image(shared_lab, first, name, new_build)
     import_image(shared_lab, second, name, make_image("old web", created=LAST_YEAR))
@@ -71,7 +71,7 @@ def test_an_old_archive_does_not_replace_a_newer_build(shared_lab: Lab) -> None:
 
 def test_a_build_for_the_nodes_platform_wins_against_a_later_build_for_another(shared_lab: Lab) -> None:
     first, second, empty = shared_lab.nodes.values()
-    name = f"{NAME}/shop/agent:1"
+    name = f"{REGISTRY}/shop/agent:1"
     # This index spells amd64 as the kernel does.
     for_own_platform = build_index({"linux/x86_64": make_image("own agent", created=LAST_YEAR)})
     for_arm = build_index({"linux/arm64": make_image("agent", platform="linux/arm64")})
@@ -95,7 +95,7 @@ def test_an_image_of_the_registry_localhost_reaches_other_nodes(shared_lab: Lab)
 
 
 def test_the_error_for_a_missing_tag_says_to_import_the_image(shared_lab: Lab) -> None:
-    error = try_pull(shared_lab.nodes["empty"], f"{NAME}/shop/missing:1").message
+    error = try_pull(shared_lab.nodes["empty"], f"{REGISTRY}/shop/missing:1").message
 
     assert "no node has delivered this tag; import the image on a node" in error
     assert DEAD_CACHE not in error  # the cache is not to blame, since containerd does not ask it for tags
@@ -104,7 +104,7 @@ def test_the_error_for_a_missing_tag_says_to_import_the_image(shared_lab: Lab) -
 def test_an_image_for_another_platform_is_refused(shared_lab: Lab) -> None:
     """containerd would take this manifest, and the pod would crash with `exec format error`."""
     first, _, empty = shared_lab.nodes.values()
-    name = f"{NAME}/shop/foreign:1"
+    name = f"{REGISTRY}/shop/foreign:1"
     import_image(shared_lab, first, name, make_image("foreign", platform="linux/arm64"))
 
     error = try_pull(empty, name).message
@@ -114,7 +114,7 @@ def test_an_image_for_another_platform_is_refused(shared_lab: Lab) -> None:
 
 def test_a_missing_layer_fails_the_pull_until_a_node_imports_the_image_again(shared_lab: Lab) -> None:
     first, second, empty = shared_lab.nodes.values()
-    name = f"{NAME}/shop/holed:1"
+    name = f"{REGISTRY}/shop/holed:1"
     image = make_image("holed")
     import_image(shared_lab, first, name, image)
     first.containerd.ctr("content", "delete", str(image.layers[0].digest))

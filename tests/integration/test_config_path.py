@@ -85,7 +85,7 @@ class Sandbox:
         return tomllib.loads(dump.stdout) | {"imports": None}
 
     def drop_in_blamed_by_doctor(self) -> Path | None:
-        return overriding_drop_in(self.etc / "config.toml", parse_version(self.release.check()), Path(CERTS))
+        return overriding_drop_in(self.etc / "config.toml", parse_version(self.release.verified_version()), Path(CERTS))
 
     def _run_shell(self, script: str) -> subprocess.CompletedProcess[str]:
         unshare = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
@@ -177,7 +177,7 @@ def test_a_drop_in_with_a_runtime_must_repeat_the_path_only_for_containerd_1(
     drop_in = f'version = 2\n[{CRI}.containerd.runtimes.runc]\nruntime_type = "io.containerd.runc.v2"'
     sandbox.write_files({"config.toml": CONFIG_WITH_IMPORTS, "conf.d/a.toml": drop_in})
 
-    if parse_version(release.check()) < (2, 0):
+    if parse_version(release.verified_version()) < (2, 0):
         assert sandbox.drop_in_blamed_by_doctor() is not None
         assert_script_fails_and_changes_no_file(sandbox, "an imported file may override it")
         sandbox.write_files({"conf.d/a.toml": f'{drop_in}\n[{CRI}.registry]\nconfig_path = "{CERTS}"'})

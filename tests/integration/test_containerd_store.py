@@ -18,7 +18,7 @@ from app.content.containerd.store import ContainerdStore
 from app.content.values import Descriptor, NotFound, StoreUnavailable
 from app.oci.key import Digest, Key
 from app.telemetry.metrics import Metrics
-from lab.images import TestImage, build_image, tar_layer, write_archive
+from lab.images import TestImage, build_archive, build_image, tar_layer
 from lab.nodes.containerd import Release
 from lab.waiting import wait_until, wait_until_equal
 from tests.contracts.content_store import NAME, TIMEOUT_S, ContentStoreSuite, RecordingWatcher
@@ -101,7 +101,7 @@ def wait_for_both_initial_listings(metrics: Metrics) -> None:
 
 
 def import_images(containerd: LocalContainerd, image_by_name: dict[str, TestImage]) -> None:
-    containerd.ctr(NAMESPACE, "images", "import", "--no-unpack", "-", stdin=write_archive(image_by_name))
+    containerd.ctr(NAMESPACE, "images", "import", "--no-unpack", "-", stdin=build_archive(image_by_name))
 
 
 def blob_file(containerd: LocalContainerd, digest: Digest) -> Path:

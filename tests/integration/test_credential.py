@@ -18,7 +18,7 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.puller import Puller
 from lab.nodes.rykte import REGISTRY_PORT
-from lab.nodes.upstream import LOGIN, NAME, PORT
+from lab.nodes.upstream import LOGIN, REGISTRY, UPSTREAM_PORT
 from lab.waiting import wait_until
 from tests.integration.doctor_reports import descriptions_of, wait_for_faults, wait_until_healthy
 from tests.integration.key_changes import change_keys
@@ -32,7 +32,7 @@ MIRROR_URL = f"http://127.0.0.1:{REGISTRY_PORT}"
 @pytest.fixture
 def lab(shared_lab: Lab) -> Iterator[Lab]:
     """The nodes n1 and n2 run. Their containerds have the right credential, before and after each test."""
-    shared_lab.heal()
+    shared_lab.repair_and_start()
     shared_lab.start_mirrors("n1", "n2")
     yield shared_lab
     for name in ("n1", "n2"):
@@ -41,11 +41,11 @@ def lab(shared_lab: Lab) -> Iterator[Lab]:
 
 def count_hits(node: Node) -> float:
     """Return how many of containerd's requests the node's mirror has served."""
-    return node.rykte.sample("rykte_mirror_requests_total", outcome="hit")
+    return node.rykte.read_metric("rykte_mirror_requests_total", outcome="hit")
 
 
 def count_refusals(*nodes: Node) -> float:
-    return sum(node.rykte.sample("rykte_access_refused_total") for node in nodes)
+    return sum(node.rykte.read_metric("rykte_access_refused_total") for node in nodes)
 
 
 def share_new_image(lab: Lab, repository: str, *, holder: Node, with_node: Node) -> Image:
@@ -53,7 +53,7 @@ def share_new_image(lab: Lab, repository: str, *, holder: Node, with_node: Node)
     image = Image.of(repository, 1000, 4 * MEBIBYTE)
     lab.upstream.push(image, repository, "v1")
     holder.pull(f"{repository}:v1")
-    wait_until_known(*image.digests, f"{NAME}/{repository}:v1", holder=holder, at=with_node)
+    wait_until_known(*image.digests, f"{REGISTRY}/{repository}:v1", holder=holder, at=with_node)
     return image
 
 
@@ -105,14 +105,14 @@ def test_the_mirror_never_gets_the_pull_secret_and_no_other_host_gets_the_token(
     # containerd asks the mirror, a cache and the registry, each through a recorder. The cache is only a further
     # recorder before the registry.
     with (
-        lab.upstream.login_needed(),
+        lab.upstream.requiring_login(),
         RequestRecorder(lab, node.namespace, RECORDER_PORT, to_port=REGISTRY_PORT) as mirror,
-        RequestRecorder(lab, registry_host, CACHE_PORT, to_port=PORT) as cache,
-        RequestRecorder(lab, registry_host, RECORDER_PORT, to_port=PORT) as registry,
+        RequestRecorder(lab, registry_host, CACHE_PORT, to_port=UPSTREAM_PORT) as cache,
+        RequestRecorder(lab, registry_host, RECORDER_PORT, to_port=UPSTREAM_PORT) as registry,
         ExitStack() as cleanup,
     ):
-        registry_host.redirect(PORT, RECORDER_PORT)
-        cleanup.callback(registry_host.mend)
+        registry_host.redirect(UPSTREAM_PORT, RECORDER_PORT)
+        cleanup.callback(registry_host.restore_connectivity)
         mirror_url = f"http://127.0.0.1:{RECORDER_PORT}"
         cache_url = f"http://{registry_host.address}:{CACHE_PORT}"
         key_option = ("--key-file", lab.key_file) if has_token else ()
@@ -151,7 +151,7 @@ def test_no_request_is_refused_while_the_key_is_changed_in_the_documented_order(
         # Each node pulls the other node's image again and again.
         pullers = []
         for node, holder in ((first, second), (second, first)):
-            puller = Puller(node.containerd.socket, [f"{NAME}/change/{holder.name}:v1"])
+            puller = Puller(node.containerd.socket, [f"{REGISTRY}/change/{holder.name}:v1"])
             cleanup.callback(puller.kill)
             pullers.append(puller)
 

@@ -92,7 +92,7 @@ class Prometheus:
 @pytest.fixture
 def prometheus(shared_lab: Lab, tmp_path: Path) -> Iterator[Prometheus]:
     """A Prometheus that has scraped all three mirrors."""
-    shared_lab.heal()
+    shared_lab.repair_and_start()
     shared_lab.start_mirrors()
     prometheus = Prometheus(shared_lab, tmp_path)
     prometheus.process.start()
@@ -156,7 +156,7 @@ def wait_until_panels_show(prometheus: Prometheus, expected: dict[str, object]) 
 
 def wait_until_increase_sees_the_first_requests(prometheus: Prometheus, lab: Lab) -> None:
     """`increase` misses the first requests of a series, unless the mirror has exported that series with 0 before."""
-    served = sum(node.rykte.sample("rykte_mirror_requests_total", source="peer") for node in lab.nodes.values())
+    served = sum(node.rykte.read_metric("rykte_mirror_requests_total", source="peer") for node in lab.nodes.values())
     wait_until(
         f"the increase of the requests that peers served is at least {served}",
         lambda: prometheus.values('sum(increase(rykte_mirror_requests_total{source="peer"}[1h]))'),
@@ -174,7 +174,7 @@ def cause_a_successful_search(node: Node) -> None:
 
     def request_layer_and_count_finds() -> float:
         node.rykte.registry("HEAD", f"team/app/blobs/{layer}")
-        return node.rykte.sample("rykte_resolve_duration_seconds_count", outcome="hit")
+        return node.rykte.read_metric("rykte_resolve_duration_seconds_count", outcome="hit")
 
     wait_until(f"{node.name} has found a holder", request_layer_and_count_finds)
 
@@ -235,7 +235,7 @@ def test_every_panel_has_data_and_every_alert_can_be_evaluated(shared_lab: Lab, 
 
 def test_a_mirror_without_hosts_toml_files_gets_alerts_and_is_shown(shared_lab: Lab, prometheus: Prometheus) -> None:
     node = shared_lab.nodes["n2"]
-    saved_files = {file: file.read_bytes() for file in node.containerd.certs.glob("*/hosts.toml")}
+    saved_files = {file: file.read_bytes() for file in node.containerd.certs_dir.glob("*/hosts.toml")}
     expected_alerts = {("RykteNotAsked", "mirror-not-asked"), ("RykteDoctorFinding", "hosts-missing")}
 
     def alerts_of_node() -> set[tuple[str, str]]:

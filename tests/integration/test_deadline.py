@@ -12,17 +12,17 @@ from lab.nodes.herd import sent_bytes
 from lab.nodes.holders import wait_until_known
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
-from lab.nodes.upstream import NAME
+from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until
 
 
 @pytest.fixture
 def lab(shared_lab: Lab) -> Iterator[Lab]:
     """Two running nodes."""
-    shared_lab.heal()
+    shared_lab.repair_and_start()
     shared_lab.start_mirrors("n1", "n2")
     yield shared_lab
-    shared_lab.heal()
+    shared_lab.repair_and_start()
 
 
 def give_image_to_slow_holder(lab: Lab, repository: str, *, layers_mib: list[int], megabit_per_s: int = 8) -> Image:
@@ -31,7 +31,7 @@ def give_image_to_slow_holder(lab: Lab, repository: str, *, layers_mib: list[int
     image = Image.of(repository, *(size * MEBIBYTE for size in layers_mib))
     lab.upstream.push(image, repository, "v1")
     holder.pull(f"{repository}:v1")
-    wait_until_known(f"{NAME}/{repository}:v1", *image.digests, holder=holder, at=lab.nodes["n2"])
+    wait_until_known(f"{REGISTRY}/{repository}:v1", *image.digests, holder=holder, at=lab.nodes["n2"])
     holder.namespace.slow_down(megabit_per_s)
     return image
 
@@ -40,17 +40,17 @@ def test_the_registry_sends_the_rest_of_a_late_layer_and_the_metrics_count_it(la
     node = lab.nodes["n2"]
     image = give_image_to_slow_holder(lab, "late", layers_mib=[30])  # the holder would need 30 s
     sent_before = sent_bytes(lab, image)
-    counted_before = node.rykte.sample("rykte_registry_bytes_total")
+    counted_before = node.rykte.read_metric("rykte_registry_bytes_total")
 
     node.pull("late:v1")
 
     assert node.has_whole(image)
     wait_until(
         "the mirror has counted a pull that fell back to the registry",
-        lambda: node.rykte.sample("rykte_pulls_total", outcome="done", fell_back="yes"),
+        lambda: node.rykte.read_metric("rykte_pulls_total", outcome="done", fell_back="yes"),
         timeout_s=30,
     )
-    counted_by_mirror = node.rykte.sample("rykte_registry_bytes_total") - counted_before
+    counted_by_mirror = node.rykte.read_metric("rykte_registry_bytes_total") - counted_before
     sent_by_registry = sent_bytes(lab, image) - sent_before
     assert counted_by_mirror == pytest.approx(sent_by_registry, rel=0.02)
     assert counted_by_mirror > 10 * MEBIBYTE
@@ -68,7 +68,7 @@ def test_the_second_attempt_stays_with_the_slow_holder_if_the_registry_refuses_t
     image = give_image_to_slow_holder(lab, repository, layers_mib=layers_mib, megabit_per_s=megabit_per_s)
 
     # The registry responds to other requests, so the mirror may send the first attempt there.
-    with lab.upstream.refusing(node.namespace, status=403, path="/blobs/"):
+    with lab.upstream.refusing_requests(node.namespace, status=403, path="/blobs/"):
         first_attempt = node.try_pull(f"{repository}:v1")
         if not first_attempt.ok:
             node.pull(f"{repository}:v1")

@@ -26,7 +26,7 @@ from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.rykte import GOSSIP_PORT, METRICS_PORT, PYTHON, REGISTRY_PORT
-from lab.nodes.upstream import NAME
+from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until, wait_until_equal
 from tests.integration.doctor_reports import descriptions_of, faults_of, wait_for_faults, wait_until_healthy
 
@@ -77,7 +77,7 @@ def peer(lab: Lab) -> Node:
 
 def run_doctor_command(node: Node, *options: str | Path, launcher: Sequence[str] = ()) -> Any:
     """Run `rykte doctor`, assert that its exit code is 0 exactly if the node is healthy, and return its report."""
-    exit_code, report = node.rykte.doctor(*options, before=launcher)
+    exit_code, report = node.rykte.doctor(*options, launcher=launcher)
     assert (exit_code == 0) is report["healthy"]
     return report
 
@@ -103,7 +103,7 @@ def test_the_doctor_works_with_the_user_and_the_variables_of_the_charts_pod(node
         f"RYKTE_API=http://127.0.0.1:{METRICS_PORT}",
         f"RYKTE_CONTAINERD_SOCKET={node.containerd.socket}",
         f"RYKTE_CONTAINERD_CONFIG={node.containerd.config}",
-        f"RYKTE_CERTS_DIR={node.containerd.certs}",
+        f"RYKTE_CERTS_DIR={node.containerd.certs_dir}",
     )
     as_pod_user = ("setpriv", f"--reuid={POD_USER}", f"--regid={POD_USER}", "--groups=0", *DROP_CAPABILITIES)
     as_in_pod = ("env", *variables, "sh", "-c", OPEN_HOME_AND_RUN, "sh", *as_pod_user)
@@ -119,7 +119,7 @@ def test_a_socket_that_neither_the_doctor_nor_a_mirror_can_use_is_reported_with_
     try:
         wait_until_healthy(node.rykte.diagnose)  # the mirror has root's capabilities, and can still open the socket
         exit_code, report = node.rykte.doctor(
-            *WITHOUT_MIRROR, "--containerd-socket", socket, before=("setpriv", *DROP_CAPABILITIES)
+            *WITHOUT_MIRROR, "--containerd-socket", socket, launcher=("setpriv", *DROP_CAPABILITIES)
         )
     finally:
         os.chown(socket, 0, 0)
@@ -136,7 +136,7 @@ def test_a_socket_that_neither_the_doctor_nor_a_mirror_can_use_is_reported_with_
 
 def hosts_files(node: Node) -> list[Path]:
     """Return the hosts.toml files of the lab's registry and of the test pull's registry."""
-    return [node.containerd.certs / registry / "hosts.toml" for registry in (NAME, DOCTOR_REGISTRY)]
+    return [node.containerd.certs_dir / registry / "hosts.toml" for registry in (REGISTRY, DOCTOR_REGISTRY)]
 
 
 @contextmanager
@@ -192,13 +192,13 @@ def test_a_mirror_behind_another_host_is_reported_as_not_first(node: Node) -> No
 
 @pytest.mark.parametrize(
     ("address", "has_server"),
-    [pytest.param(NAME, True, id="another server"), pytest.param(CLOSED_ADDRESS, False, id="a closed port")],
+    [pytest.param(REGISTRY, True, id="another server"), pytest.param(CLOSED_ADDRESS, False, id="a closed port")],
 )
 def test_the_doctor_says_whether_something_else_responds_in_the_mirrors_place(
     lab: Lab, node: Node, address: str, has_server: bool
 ) -> None:
     lab.start_upstream()
-    right_text = (node.containerd.certs / DOCTOR_REGISTRY / "hosts.toml").read_text()
+    right_text = (node.containerd.certs_dir / DOCTOR_REGISTRY / "hosts.toml").read_text()
 
     def is_right(descriptions: list[str]) -> bool:
         return len(descriptions) == 1 and ("something else has responded" in descriptions[0]) == has_server
@@ -217,21 +217,21 @@ def test_a_used_registry_whose_hosts_toml_lacks_the_mirror_is_named(lab: Lab, no
     lab.start_upstream()
     lab.upstream.push(Image.of("own", 1000, MEBIBYTE), "team/own", "v1")
     node.pull("team/own:v1")
-    file = node.containerd.certs / NAME / "hosts.toml"
+    file = node.containerd.certs_dir / REGISTRY / "hosts.toml"
 
     try:
         with restoring([file]):
-            file.write_text(f'server = "http://{NAME}"\n[host."http://{NAME}"]\n')
+            file.write_text(f'server = "http://{REGISTRY}"\n[host."http://{REGISTRY}"]\n')
             report = wait_for_faults(node.rykte.diagnose, "registry-not-mirrored")
     finally:
         node.remove("team/own:v1")
         lab.upstream.process.stop()
 
-    assert report["findings"][0]["what"] == f"{NAME} ({file})"
+    assert report["findings"][0]["what"] == f"{REGISTRY} ({file})"
 
 
 def test_a_missing_credential_is_found_also_beside_a_private_directory(node: Node) -> None:
-    private_directory = node.containerd.certs / "private.test"
+    private_directory = node.containerd.certs_dir / "private.test"
     private_directory.mkdir(mode=0o700)
     try:
         node.rykte.mirror_add("--mirror", f"http://127.0.0.1:{REGISTRY_PORT}")  # without `--key-file`
@@ -263,9 +263,9 @@ def test_missing_files_for_registry_checks_are_reported_unless_containerd_needs_
 ) -> None:
     is_containerd_1 = release.config_version() == 2
     expected_faults = () if is_containerd_1 else ("outages-unnoticed",)
-    directory = node.containerd.certs / CHECKS_DIRECTORY
+    directory = node.containerd.certs_dir / CHECKS_DIRECTORY
 
-    moved_directory = directory.rename(node.containerd.certs.with_name("hidden"))
+    moved_directory = directory.rename(node.containerd.certs_dir.with_name("hidden"))
     try:
         wait_for_faults(node.rykte.diagnose, *expected_faults)
     finally:
@@ -320,7 +320,7 @@ def test_a_list_in_config_path_is_reported_unless_containerd_can_read_it(
 ) -> None:
     is_containerd_1 = release.config_version() == 2
     expected_faults = () if is_containerd_1 else ("config-path-list", "mirror-not-asked")
-    certs = node.containerd.certs
+    certs = node.containerd.certs_dir
 
     with containerd_reconfigured(lab, node, replace=f'"{certs}"', by=f'"{certs}:/etc/docker/certs.d"'):
         wait_for_faults(node.rykte.diagnose, *expected_faults)
@@ -351,7 +351,7 @@ def test_the_fix_names_the_mtu_if_only_small_responses_of_a_peer_arrive(node: No
     try:
         report = wait_for_faults(node.rykte.diagnose, "peer-downloads-lost")
     finally:
-        node.namespace.mend()
+        node.namespace.restore_connectivity()
 
     (finding,) = report["findings"]
     assert "MTU" in finding["fix"]
@@ -362,7 +362,7 @@ def test_a_peer_whose_firewall_blocks_udp_is_named(node: Node, peer: Node) -> No
     try:
         report = wait_for_faults(node.rykte.diagnose, "peer-datagrams-lost")
     finally:
-        peer.namespace.mend()
+        peer.namespace.restore_connectivity()
 
     (finding,) = report["findings"]
     assert finding["what"].startswith("n2, of 1")
@@ -406,7 +406,7 @@ def test_a_starting_mirror_reports_a_fault_in_its_metrics_status_and_log(node: N
         wait_until("the mirror is ready", node.rykte.is_ready, timeout_s=20)
         wait_until_equal(
             "the metric of the finding hosts-missing",
-            lambda: node.rykte.sample("rykte_doctor_findings", name="hosts-missing"),
+            lambda: node.rykte.read_metric("rykte_doctor_findings", name="hosts-missing"),
             1,
             timeout_s=40,
         )

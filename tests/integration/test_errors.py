@@ -228,7 +228,7 @@ def test_the_registry_never_gets_the_token_and_an_impostor_never_gets_the_passwo
     """Where Rykte puts its entries depends on the hosts.toml that the operator has written."""
     node = shared_lab.nodes["node"]
     registry = ScriptedRegistry(shared_lab)
-    directory = node.containerd.certs / registry.name
+    directory = node.containerd.certs_dir / registry.name
     directory.mkdir()
     (directory / "hosts.toml").write_text(operators_file)
     if is_linked:
@@ -285,6 +285,6 @@ def test_a_pull_works_if_packets_to_the_mirror_are_dropped(shared_lab: Lab) -> N
 
             outcome = try_pull(node, name)
     finally:
-        node.namespace.mend()
+        node.namespace.restore_connectivity()
 
     assert outcome.image_id == image.config.digest

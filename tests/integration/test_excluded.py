@@ -20,7 +20,7 @@ from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.rykte import REGISTRY_PORT
-from lab.nodes.upstream import NAME
+from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until
 from tests.integration.partial_downloads import wait_for_partial_download
 from tests.integration.request_recorder import RequestRecorder
@@ -31,7 +31,7 @@ RECORDER_PORT = 5999
 @pytest.fixture
 def lab(shared_lab: Lab) -> Iterator[Lab]:
     """The registry and the containerds run. Each test starts mirrors with its own filter."""
-    shared_lab.heal()
+    shared_lab.repair_and_start()
     yield shared_lab
     shared_lab.upstream.namespace.full_speed()
 
@@ -40,7 +40,7 @@ def assert_serves_nothing_of(image: Image, lab: Lab, *, node: Node, asking_peer:
     """Ask the node for each digest with a peer's signature, also under registry names that the filter admits."""
     access = Access(read_http_keys(lab.key_file), time.time)
     host = f"{node.namespace.address}:{REGISTRY_PORT}"
-    registries = (NAME, NAME.partition(":")[0], "public.test")
+    registries = (REGISTRY, REGISTRY.partition(":")[0], "public.test")
 
     for digest, registry, kind in product(image.digests, registries, ("blobs", "manifests")):
         path = f"/v2/team/secret/{kind}/{digest}?ns={registry}"
@@ -75,14 +75,14 @@ def test_an_excluded_registrys_content_is_never_served_advertised_or_searched_fo
         node.rykte.stop()
         lab.start_mirrors(node.name)
         assert_serves_nothing_of(image, lab, node=node, asking_peer=peer)
-        assert node.rykte.sample("rykte_advertised_keys") == 0
+        assert node.rykte.read_metric("rykte_advertised_keys") == 0
         assert not pull.is_done()
 
         # After the download.
         lab.upstream.namespace.full_speed()
         assert pull.outcome().ok
         assert_serves_nothing_of(image, lab, node=node, asking_peer=peer)
-        assert node.rykte.sample("rykte_advertised_keys") == 0
+        assert node.rykte.read_metric("rykte_advertised_keys") == 0
 
         # The peer has received other requests of the node, but none with a digest, and none to share a download.
         recorded = wait_until(
@@ -103,4 +103,4 @@ def test_running_downloads_from_other_registries_are_still_shared(lab: Lab) -> N
 
     for (pull,) in pulls_by_node.values():
         assert pull.outcome().ok
-    assert any(node.rykte.sample("rykte_sent_bytes_total", source="growing") > 0 for node in nodes)
+    assert any(node.rykte.read_metric("rykte_sent_bytes_total", source="growing") > 0 for node in nodes)

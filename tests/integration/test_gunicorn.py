@@ -24,7 +24,7 @@ from lab.nodes.interception import Fault
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.rykte import GUNICORN, METRICS_PORT, REGISTRY_PORT
-from lab.nodes.upstream import NAME
+from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until
 
 pytestmark = pytest.mark.containerd("containerd-2")
@@ -43,7 +43,7 @@ def shared_lab(release: Release) -> Iterator[Lab]:
 @pytest.fixture
 def lab(shared_lab: Lab) -> Lab:
     """Both nodes run, and each containerd sends its requests to gunicorn."""
-    shared_lab.heal()
+    shared_lab.repair_and_start()
     shared_lab.start_mirrors()
     rykte = shared_lab.nodes["n2"].rykte
     rykte.mirror_add("--mirror", f"http://127.0.0.1:{GUNICORN_DEFAULT_PORT}", "--key-file", rykte.key_file)
@@ -55,7 +55,7 @@ def share_new_image(lab: Lab, name: str, *, holder: Node, with_node: Node) -> Im
     image = Image.of(name, 1000, 6 * MEBIBYTE)  # the second layer is large enough to be forwarded with splice(2)
     lab.upstream.push(image, f"team/{name}", "v1")
     holder.pull(f"team/{name}:v1")
-    wait_until_known(f"{NAME}/team/{name}:v1", *image.digests, holder=holder, at=with_node)
+    wait_until_known(f"{REGISTRY}/team/{name}:v1", *image.digests, holder=holder, at=with_node)
     return image
 
 
@@ -101,8 +101,8 @@ def test_the_response_ends_early_and_the_registry_sends_the_rest_if_the_holder_b
         node.rykte.stop()
         lab.start_mirrors()
         for name, image in images.items():
-            wait_until_known(f"{NAME}/team/{name}:v1", *image.digests, holder=holder, at=node)
-        interception.spoil(end_after_half_a_mebibyte)
+            wait_until_known(f"{REGISTRY}/team/{name}:v1", *image.digests, holder=holder, at=node)
+        interception.set_faults(end_after_half_a_mebibyte)
 
         with pytest.raises(IncompleteRead):
             node.rykte.registry("GET", f"team/raw/blobs/{large_layers['raw']}")

@@ -15,7 +15,7 @@ from lab.nodes.herd import pull_everywhere, unpack_and_discard
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.upstream import NAME
+from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until
 from tests.integration.partial_downloads import wait_for_partial_download
 
@@ -28,14 +28,14 @@ PULL_TIMEOUT_S = 240
 @pytest.fixture
 def lab(shared_lab: Lab) -> Iterator[Lab]:
     """Three nodes, and a registry with a limited link. The mirrors are new, so they know no earlier speed."""
-    shared_lab.heal()
+    shared_lab.repair_and_start()
     for node in shared_lab.nodes.values():
         node.rykte.stop()
     shared_lab.start_mirrors()
     limit_registry(shared_lab, megabit_per_s=REGISTRY_MEGABIT_PER_S)
     yield shared_lab
     shared_lab.upstream.namespace.full_speed()
-    shared_lab.heal()
+    shared_lab.repair_and_start()
 
 
 def limit_registry(lab: Lab, *, megabit_per_s: int) -> None:
@@ -62,7 +62,7 @@ def assert_pulls_succeed(pulls: list[Call]) -> None:
 
 
 def has_a_growing_layer_been_copied(lab: Lab) -> bool:
-    return any(node.rykte.sample("rykte_sent_bytes_total", source="growing") > 0 for node in lab.nodes.values())
+    return any(node.rykte.read_metric("rykte_sent_bytes_total", source="growing") > 0 for node in lab.nodes.values())
 
 
 def test_nodes_copy_growing_layers_also_if_they_pull_two_images_at_once(lab: Lab) -> None:
@@ -120,13 +120,15 @@ def test_a_pull_into_another_containerd_namespace_joins_no_herd(lab: Lab) -> Non
     node = lab.nodes["n1"]
     layer_count = 8
     push_new_image(lab, "herd/namespace", *[2 * MEBIBYTE] * layer_count)
-    full_name = f"{NAME}/herd/namespace:v1"
+    full_name = f"{REGISTRY}/herd/namespace:v1"
 
-    node.containerd.ctr("image", "pull", "--hosts-dir", str(node.containerd.certs), full_name, namespace="x")
-    node.containerd.ctr("image", "remove", "--sync", full_name, namespace="x")
+    node.containerd.ctr(
+        "image", "pull", "--hosts-dir", str(node.containerd.certs_dir), full_name, containerd_namespace="x"
+    )
+    node.containerd.ctr("image", "remove", "--sync", full_name, containerd_namespace="x")
 
     # On a busy machine, a few requests join all the same: they arrive before the mirror has seen containerd's files.
-    joined_requests = node.rykte.sample("rykte_herd_wait_seconds_count")
+    joined_requests = node.rykte.read_metric("rykte_herd_wait_seconds_count")
     assert joined_requests < layer_count
 
 
@@ -174,7 +176,7 @@ def test_nobody_copies_from_a_root_whose_last_download_had_wrong_bytes(lab: Lab)
     flipped_offset = 3 * MEBIBYTE  # the config is smaller than this, and so stays right
 
     # Only the root gets wrong bytes from the registry.
-    with lab.upstream.refusing(root.namespace, flipped_offset, path="/blobs/", kind="flip"):
+    with lab.upstream.flipping_a_byte(root.namespace, offset=flipped_offset, path="/blobs/"):
         first_attempt = root.try_pull("herd/wrong:v1", timeout_s=PULL_TIMEOUT_S)
         assert "unexpected commit digest" in first_attempt.message
         wait_until(

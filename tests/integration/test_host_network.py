@@ -21,7 +21,7 @@ from lab.nodes import leftovers
 from lab.nodes.command import run
 from lab.nodes.http import ask
 from lab.nodes.network import Namespace, Switch
-from lab.nodes.process import Process, inside
+from lab.nodes.process import Process, namespace_prefix
 from lab.nodes.runname import RunName
 from lab.nodes.rykte import GOSSIP_PORT, METRICS_PORT, REGISTRY_PORT
 from lab.waiting import wait_until, wait_until_equal
@@ -171,7 +171,9 @@ def test_the_mirror_listens_only_on_loopback_and_on_its_own_address(hosts: tuple
 def remote_doctors_findings(*, asking: Host, about: Host) -> set[str]:
     nodes = f"--nodes={about.namespace.address}:{REGISTRY_PORT}"
     doctor = [sys.executable, "-m", "app", "doctor", "--json", nodes, f"--gossip-port={GOSSIP_PORT}"]
-    output = subprocess.run([*inside(asking.namespace, asking.etc_hosts), *doctor], capture_output=True, check=False)
+    output = subprocess.run(
+        [*namespace_prefix(asking.namespace, asking.etc_hosts), *doctor], capture_output=True, check=False
+    )
     (report,) = json.loads(output.stdout)["nodes"]
     return {finding["name"] for finding in report["findings"]}
 

@@ -58,7 +58,7 @@ class EmptyHosts:
     def asked_in_pull(self, tag_or_digest: str, *, registry: str = "") -> list[str]:
         """Pull the repository `a/b`, by default from the host `registry`. Return the asked hosts in order."""
         self.first_paths.clear()
-        ctr = [str(self._containerd.release.ctr), "--address", str(self._containerd.socket)]
+        ctr = [str(self._containerd.release.ctr_binary), "--address", str(self._containerd.socket)]
         image = f"{registry or self.address('registry')}/a/b{tag_or_digest}"
         command = [*ctr, "--timeout", f"{PULL_TIMEOUT_S}s", "images", "pull", "--hosts-dir", str(self.certs), image]
 

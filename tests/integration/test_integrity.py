@@ -20,7 +20,7 @@ from lab.nodes.holders import wait_until_forgotten, wait_until_known
 from lab.nodes.image import MEBIBYTE, Image, Layer
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.upstream import NAME
+from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until, wait_until_equal
 
 WRONG_END = b"not right!"
@@ -29,7 +29,7 @@ WRONG_END = b"not right!"
 @pytest.fixture
 def lab(shared_lab: Lab) -> Lab:
     """Three running nodes whose mirrors know each other."""
-    shared_lab.heal()
+    shared_lab.repair_and_start()
     shared_lab.start_mirrors()
     return shared_lab
 
@@ -61,13 +61,13 @@ def hold_new_image(lab: Lab, seed: str) -> HeldImage:
     lab.upstream.push(image, held.repository, "v1")
     holder.pull(held.tag)
     wait_until_known(layer.digest, holder=holder, at=lab.nodes_except(holder), timeout_s=90)
-    wait_until_known(f"{NAME}/{held.tag}", holder=holder, at=lab.nodes.values(), timeout_s=30)
+    wait_until_known(f"{REGISTRY}/{held.tag}", holder=holder, at=lab.nodes.values(), timeout_s=30)
     return held
 
 
 def hashed_bytes(node: Node) -> float:
     """Return how many bytes of its own disk the mirror has hashed."""
-    return node.rykte.sample("rykte_verified_bytes_total", source="local")
+    return node.rykte.read_metric("rykte_verified_bytes_total", source="local")
 
 
 def hold_new_trusted_image(lab: Lab, seed: str) -> HeldImage:
@@ -128,7 +128,7 @@ def test_a_changed_layer_is_reported_and_withdrawn_until_it_is_repaired(lab: Lab
 
     overwrite_end(held.layer_file, WRONG_END)
     assert_pull_works_and_holder_notices_damage(held, holder=holder, puller=first_peer)
-    assert holder.rykte.sample("rykte_verification_failures_total", source="local") == 1
+    assert holder.rykte.read_metric("rykte_verification_failures_total", source="local") == 1
     assert "content is damaged" in holder.rykte.process.tail(1000)
     wait_until_forgotten(held.layer.digest, holder=holder, at=peers, timeout_s=90)
 

@@ -40,7 +40,7 @@ def two_joined_nodes(directory: Path, key_file: Path | None) -> Iterator[tuple[L
 def assert_datagram_arrives(*, sender: LoopbackNode, receiver: LoopbackNode) -> None:
     """Give the sender a new image, since a mirror announces such a change only by datagrams."""
     write_layout(sender.layout, {f"registry.example/{sender.name}:1": build_image([sender.name.encode()])})
-    received_changes = partial(receiver.sample, 'rykte_directory_deltas_total{direction="received"}')
+    received_changes = partial(receiver.read_metric, 'rykte_directory_deltas_total{direction="received"}')
     wait_until(f"{receiver.name} has received a change from {sender.name}", received_changes, timeout_s=20)
 
 
@@ -60,5 +60,5 @@ def test_two_nodes_gossip_and_share_an_image(tmp_path: Path, has_key: bool, stat
 
         assert_datagram_arrives(sender=holder, receiver=other)
         assert_datagram_arrives(sender=other, receiver=holder)
-        assert holder.sample("rykte_gossip_refused_total") == 0
-        assert other.sample("rykte_gossip_refused_total") == 0
+        assert holder.read_metric("rykte_gossip_refused_total") == 0
+        assert other.read_metric("rykte_gossip_refused_total") == 0

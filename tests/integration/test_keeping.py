@@ -25,7 +25,7 @@ from lab.nodes.http import ask
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.upstream import NAME
+from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until, wait_until_equal
 from tests.integration.doctor_reports import wait_for_faults
 
@@ -40,7 +40,7 @@ def shared_lab(release: Release) -> Iterator[Lab]:
     with Lab(release, ("n1", "n2", "plain")) as lab:
         for name in ("n1", "n2"):
             containerd = lab.nodes[name].containerd
-            containerd.discard_layers()
+            containerd.configure_discarding()
             run("mount", "--mkdir", "-t", "tmpfs", "-o", f"size={DISK_MIB}m", "disk", str(containerd.root))
         with lab.nodes["plain"].containerd.config.open("a") as config:
             config.write(f'\n[metrics]\n  address = ":{CONTAINERD_METRICS_PORT}"\n')
@@ -50,7 +50,7 @@ def shared_lab(release: Release) -> Iterator[Lab]:
 @pytest.fixture
 def lab(shared_lab: Lab) -> Lab:
     """All programs run."""
-    shared_lab.heal()
+    shared_lab.repair_and_start()
     shared_lab.start_mirrors()
     return shared_lab
 
@@ -117,8 +117,7 @@ def wait_for_findings(node: Node, expected: list[str]) -> None:
 
 def last_layer_delayed(lab: Lab, node: Node, image: Image) -> AbstractContextManager[None]:
     """Let the node's pull hang: the registry sends the last layer only after a minute."""
-    delay_s = 60
-    return lab.upstream.refusing(node.namespace, delay_s, path=image.layers[-1].digest, kind="wait")
+    return lab.upstream.delaying_responses(node.namespace, delay_s=60, path=image.layers[-1].digest)
 
 
 def test_layers_are_kept_for_peers_until_their_image_is_removed(lab: Lab) -> None:
@@ -165,15 +164,15 @@ def test_layers_that_another_namespace_has_downloaded_are_kept_too(lab: Lab) -> 
     """containerd's namespaces share their files, so our pull finds all layers, and downloads nothing."""
     node = lab.nodes["n1"]
     image = push_new_image(lab, "foreign")
-    options = ("--hosts-dir", str(node.containerd.certs), "--snapshotter", node.containerd.snapshotter)
-    node.containerd.ctr("image", "pull", *options, f"{NAME}/foreign:v1", namespace="other")
+    options = ("--hosts-dir", str(node.containerd.certs_dir), "--snapshotter", node.containerd.snapshotter)
+    node.containerd.ctr("image", "pull", *options, f"{REGISTRY}/foreign:v1", containerd_namespace="other")
 
     node.rykte.stop()  # so that the garbage collector is surely faster than the mirror
     pull_and_collect_garbage(node, "foreign")
     lab.start_mirrors()
 
     wait_for_store_status(node, kept_bytes=layer_bytes(image), incomplete_images=0)
-    node.containerd.ctr("image", "remove", "--sync", f"{NAME}/foreign:v1", namespace="other")
+    node.containerd.ctr("image", "remove", "--sync", f"{REGISTRY}/foreign:v1", containerd_namespace="other")
     assert node.has_whole(image)
     node.remove("foreign:v1")
 
@@ -247,7 +246,7 @@ def test_a_list_in_config_path_is_no_fault_on_a_node_that_discards(lab: Lab, rel
     """The doctor must find out that this containerd discards layers, and therefore can read such a list."""
     node = lab.nodes["n1"]
     # Only containerd 2.0 to 2.3 don't report their settings. All others must work without the file.
-    needs_config_file = (2, 0) <= parse_version(release.check()) < (2, 4)
+    needs_config_file = (2, 0) <= parse_version(release.verified_version()) < (2, 4)
     config_file = node.containerd.config if needs_config_file else "/nonexistent"
     without_mirror = ("--api", "http://127.0.0.1:1")
 

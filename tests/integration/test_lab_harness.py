@@ -18,7 +18,7 @@ from lab.nodes import leftovers
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.runname import RunName
-from lab.nodes.upstream import PORT
+from lab.nodes.upstream import UPSTREAM_PORT
 from lab.waiting import wait_until, wait_until_equal
 
 # This program prints a line when its lab runs, and then waits. It handles SIGINT itself, because a shell
@@ -41,8 +41,8 @@ with Lab(DEFAULT_RELEASE, ["a", "b"]) as lab:
 @pytest.fixture
 def lab(shared_lab: Lab) -> Lab:
     """A lab in which the registry and all containerds run and all links work. containerd uses the registry directly."""
-    shared_lab.heal()
-    shared_lab.without_mirrors()
+    shared_lab.repair_and_start()
+    shared_lab.bypass_mirrors()
     return shared_lab
 
 
@@ -93,7 +93,7 @@ def test_connections_use_cubic_also_after_a_link_was_down(lab: Lab, server_name:
     client = lab.nodes["n1"].namespace
     server = lab.nodes[server_name].namespace
     client.unplug()
-    client.mend()
+    client.restore_connectivity()
     with server.entered():
         listener = socket.create_server(("", 0))
     address = "127.0.0.1" if server is client else server.address
@@ -150,7 +150,7 @@ def test_a_cut_link_stops_only_its_own_node_until_it_is_mended(lab: Lab):
     assert outcome.status in {"DEADLINE_EXCEEDED", "CANCELLED"} or "i/o timeout" in outcome.message, outcome
     lab.nodes["n2"].pull("harness/cut:v1")
 
-    lab.nodes["n1"].namespace.mend()
+    lab.nodes["n1"].namespace.restore_connectivity()
     lab.nodes["n1"].pull("harness/cut:v1")
 
 
@@ -179,9 +179,9 @@ def test_a_slow_link_delays_a_layer_without_breaking_the_pull(lab: Lab):
 
 
 def test_a_connection_to_a_distant_registry_takes_a_round_trip(lab: Lab):
-    with lab.upstream.far_away(round_trip_ms=50):
+    with lab.upstream.adding_latency(round_trip_ms=50):
         began = time.monotonic()
-        lab.nodes["n1"].namespace.connect(PORT, lab.upstream.namespace.address).close()
+        lab.nodes["n1"].namespace.connect(UPSTREAM_PORT, lab.upstream.namespace.address).close()
         assert time.monotonic() - began >= 0.05
 
 

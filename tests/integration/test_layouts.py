@@ -137,7 +137,7 @@ LAYOUTS = {
 def add_later_directory(node: Node) -> None:
     """Append `later.d` to the `config_path` of the node's containerd."""
     containerd = node.containerd
-    config = containerd.config.read_text().replace('/certs.d"', f'/certs.d:{containerd.certs.parent}/later.d"')
+    config = containerd.config.read_text().replace('/certs.d"', f'/certs.d:{containerd.certs_dir.parent}/later.d"')
     # The transfer service of containerd 2 does not split a list of directories, so pull without it.
     images_table = '[plugins."io.containerd.cri.v1.images"]\n'
     containerd.config.write_text(config.replace(images_table, f"{images_table}use_local_image_pull = true\n"))
@@ -150,7 +150,7 @@ def start_tls_registry(lab: Lab, cleanup: ExitStack, port: int, *, client_ca: st
     registry = lab.new_process(["docker-registry", "serve", str(config)], lab.upstream.namespace, log_name="tls.log")
     cleanup.callback(registry.kill)
     registry.start()
-    wait_until(f"the registry listens at {port}", partial(lab.upstream.listens, port), timeout_s=30)
+    wait_until(f"the registry listens at {port}", partial(lab.upstream.is_listening, port), timeout_s=30)
 
 
 @pytest.fixture(scope="module")
@@ -173,7 +173,7 @@ class NodeFiles:
     """A node's certs.d, and the programs that read or change it."""
 
     def __init__(self, lab: Lab, node: Node) -> None:
-        self.certs = node.containerd.certs
+        self.certs = node.containerd.certs_dir
         self._node = node
         self._lab = lab
         self._unseen = self.certs.with_name("unseen")

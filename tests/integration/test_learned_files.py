@@ -35,7 +35,7 @@ def lab(release: Release) -> Iterator[Lab]:
 
 def registry_directories(node: Node) -> set[str]:
     """Return the names of the directories in which the node's containerd looks for a hosts.toml."""
-    return {directory.name for directory in node.containerd.certs.glob("[!.]*")}
+    return {directory.name for directory in node.containerd.certs_dir.glob("[!.]*")}
 
 
 def wait_until_file_is_learned(node: Node, registry: ScriptedRegistry) -> None:
@@ -49,7 +49,7 @@ def wait_until_file_is_learned(node: Node, registry: ScriptedRegistry) -> None:
 
 def test_learned_files_bridge_an_outage_follow_default_and_go_at_the_uninstall(lab: Lab) -> None:
     holder, node = lab.nodes.values()
-    certs = node.containerd.certs
+    certs = node.containerd.certs_dir
 
     def pull_twice_in_an_outage(registry: ScriptedRegistry) -> list[str]:
         """Return what each attempt gets: the holder's `old` image, or an `error`."""

@@ -26,9 +26,9 @@ from lab.nodes.holders import wait_until_served
 from lab.nodes.http import ask
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.process import inside
+from lab.nodes.process import namespace_prefix
 from lab.nodes.rykte import REGISTRY_PORT
-from lab.nodes.upstream import NAME
+from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until, wait_until_equal
 from tests.integration.key_changes import change_keys
 from tests.integration.pushes import push_image
@@ -58,7 +58,7 @@ def cluster(request: pytest.FixtureRequest, release: Release) -> Iterator[Lab]:
 
 def run_hostile_serf(lab: Lab, *arguments: str) -> "subprocess.CompletedProcess[str]":
     """Run a `serf` command on the hostile node."""
-    command = [*inside(lab.nodes["hostile"].namespace, lab.directory / "hosts"), "serf", *arguments]
+    command = [*namespace_prefix(lab.nodes["hostile"].namespace, lab.directory / "hosts"), "serf", *arguments]
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
@@ -116,7 +116,7 @@ def test_a_hostile_member_is_locked_out(cluster: Lab) -> None:
     push_image(cluster, "team/planted", seed="planted")
     first.pull("team/app:main")
     hostile.pull("team/planted:main")
-    layer_path = f"/v2/team/app/blobs/{image.layers[0].digest}?ns={NAME}"
+    layer_path = f"/v2/team/app/blobs/{image.layers[0].digest}?ns={REGISTRY}"
     stolen_token = hostile.rykte.token
     old_key = cluster.key_file.read_text().strip()
     fresh_key = new_key()

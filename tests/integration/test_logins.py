@@ -84,7 +84,7 @@ def write_hosts_toml(lab: Lab, registry: ScriptedRegistry, template: str) -> Non
     """Give the registry a hosts.toml on all nodes, which does not name the mirror yet."""
     text = template.format(registry=registry.name, ca=lab.directory / f"{UNTRUSTED}.crt")
     for node in lab.nodes.values():
-        directory = node.containerd.certs / registry.name
+        directory = node.containerd.certs_dir / registry.name
         directory.mkdir()
         (directory / "hosts.toml").write_text(text)
 
@@ -264,7 +264,7 @@ def test_a_pods_error_opens_no_login(shared_lab: Lab, release: Release, login: s
         try:
             pods_error = try_pull(node, name, login).message
         finally:
-            node.namespace.mend()
+            node.namespace.restore_connectivity()
         text_with_url = pods_error if is_containerd_1(release) else node.containerd.process.log.read_text()
         login_url = re.findall(r"http://[^\"]*/login/\w+", text_with_url)[-1]
 
@@ -361,7 +361,7 @@ def test_no_secret_leaves_without_tls(shared_lab: Lab, release: Release, route: 
     registry = ScriptedRegistry(shared_lab, route.certificate)
     write_hosts_toml(shared_lab, registry, route.hosts_toml)
     if route.is_directory_shared:
-        (node.containerd.certs / "other.test").symlink_to(registry.name)
+        (node.containerd.certs_dir / "other.test").symlink_to(registry.name)
     address = shared_lab.nodes[route.mirror_node].namespace.address if route.mirror_node else "127.0.0.1"
     mirror_url = f"http://{address}:{REGISTRY_PORT}"
     node.rykte.mirror_add("--mirror", mirror_url, "--key-file", shared_lab.key_file, registry="_default")

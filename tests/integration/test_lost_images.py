@@ -9,19 +9,19 @@ import gzip
 from functools import partial
 from pathlib import Path
 
-from lab.images import TestImage, build_image, tar_layer, write_archive
+from lab.images import TestImage, build_archive, build_image, tar_layer
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.upstream import NAME
+from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until, wait_until_equal
 
 _WEB = "shop/web:1"
-_WEB_FULL_NAME = f"{NAME}/{_WEB}"
+_WEB_FULL_NAME = f"{REGISTRY}/{_WEB}"
 
 
 def import_image(node: Node, reference: str, image: TestImage, directory: Path) -> None:
     archive = directory / "image.tar"
-    archive.write_bytes(write_archive({f"{NAME}/{reference}": image}))
+    archive.write_bytes(build_archive({f"{REGISTRY}/{reference}": image}))
     node.containerd.ctr("images", "import", "--all-platforms", str(archive))
 
 
@@ -71,7 +71,7 @@ def test_the_doctor_reports_a_lost_image_and_its_fix_makes_it_servable(shared_la
     # The doctor's fix: import the image again, and let the runner fetch all its blobs.
     import_image(importer, _WEB, web, tmp_path)
     wait_until_equal("the doctor's warnings", partial(lost_image_warnings, runner), [])
-    runner.containerd.ctr("content", "fetch", "--hosts-dir", str(runner.containerd.certs), _WEB_FULL_NAME)
+    runner.containerd.ctr("content", "fetch", "--hosts-dir", str(runner.containerd.certs_dir), _WEB_FULL_NAME)
 
     # Now the runner can serve the image without the importer.
     importer.remove(_WEB)

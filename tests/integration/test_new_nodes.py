@@ -17,7 +17,7 @@ from lab.nodes.holders import wait_until_known, wait_until_served
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.rykte import REGISTRY_PORT
-from lab.nodes.upstream import NAME
+from lab.nodes.upstream import REGISTRY
 from tests.integration.pushes import push_image
 
 _GUIDE = "docs/how-to/autoscaled-clusters.md"
@@ -27,7 +27,7 @@ _GUIDE = "docs/how-to/autoscaled-clusters.md"
 def shared_lab(release: Release) -> Iterator[Lab]:
     """Two nodes with mirrors, and a blank one."""
     with Lab(release, ("n1", "n2", "n3")) as lab:
-        lab.heal()
+        lab.repair_and_start()
         lab.start_mirrors("n1", "n2")
         yield lab
 
@@ -36,8 +36,8 @@ def run_boot_script(node: Node, *, mirrors: tuple[Node, Node]) -> None:
     """Run the guide's script, with the lab's directory and addresses."""
     first, second = mirrors
     placeholders = {
-        "/etc/containerd/certs.d": str(node.containerd.certs),
-        "registry.example": NAME,
+        "/etc/containerd/certs.d": str(node.containerd.certs_dir),
+        "registry.example": REGISTRY,
         "https://": "http://",
         "10.0.0.11": first.namespace.address,
         "10.0.0.12": second.namespace.address,
@@ -55,7 +55,7 @@ def test_a_blank_node_pulls_through_other_mirrors_until_its_own_runs(shared_lab:
     for reference, image in ("team/rykte:v1", mirror_image), ("team/web:v1", web_image):
         holder.pull(reference)
         wait_until_served(reference, *image.digests, holder=holder, at=first)
-    hosts_toml = blank.containerd.certs / NAME / "hosts.toml"
+    hosts_toml = blank.containerd.certs_dir / REGISTRY / "hosts.toml"
     own_mirror = f"http://127.0.0.1:{REGISTRY_PORT}"
 
     def boot_and_install_mirror() -> list[str]:
@@ -73,7 +73,7 @@ def test_a_blank_node_pulls_through_other_mirrors_until_its_own_runs(shared_lab:
         assert blank.has_whole(mirror_image)
 
         # The node's own mirror replaces the others, and does so again after a reboot.
-        only_own_mirror = [own_mirror, f"http://{NAME}", f"{own_mirror}/last/v2"]
+        only_own_mirror = [own_mirror, f"http://{REGISTRY}", f"{own_mirror}/last/v2"]
         assert boot_and_install_mirror() == only_own_mirror
         assert boot_and_install_mirror() == only_own_mirror
 
@@ -85,5 +85,5 @@ def test_a_blank_node_pulls_through_other_mirrors_until_its_own_runs(shared_lab:
         assert "mirror-elsewhere" not in {finding["name"] for finding in blank.rykte.diagnose()["findings"]}
 
     # The uninstall restores the boot script's file.
-    HostsFiles(blank.containerd.certs).remove()
+    HostsFiles(blank.containerd.certs_dir).remove()
     assert hosts_toml.read_bytes() == boot_scripts_file

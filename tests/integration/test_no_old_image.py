@@ -56,7 +56,7 @@ def shared_lab(release: Release) -> Iterator[Lab]:
         for node in lab.nodes.values():
             for name, server in _SERVERS.items():
                 node.rykte.options += (f"--strict-registry={name}/{_STRICT}",)
-                directory = node.containerd.certs / name
+                directory = node.containerd.certs_dir / name
                 directory.mkdir()
                 (directory / "hosts.toml").write_text(f'server = "{server}"\n[host."{server}"]\n')
         install_mirrors(lab)
@@ -149,7 +149,7 @@ def test_checks_that_always_fail(shared_lab: Lab) -> None:
         repository, layout = case
         with ScriptedRegistry(shared_lab) as registry:
             if layout == "only _default":
-                shutil.rmtree(node.containerd.certs / registry.name)
+                shutil.rmtree(node.containerd.certs_dir / registry.name)
             name, result_by_id = move_tag(registry, repository, holder, node)
 
             registry.login_faults[GUEST] = 503

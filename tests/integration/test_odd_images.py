@@ -17,7 +17,7 @@ from app.content.values import Descriptor, NotFound
 from app.oci.key import Digest, Key, parse_image_name
 from app.oci.media_types import OCI_INDEX, OCI_MANIFEST
 from app.telemetry.metrics import Metrics
-from lab.images import TestBlob, build_image, build_index, build_manifest, write_archive
+from lab.images import TestBlob, build_archive, build_image, build_index, build_manifest
 from lab.nodes.containerd import Release
 from lab.waiting import wait_until_equal
 from tests.contracts.content_store import TIMEOUT_S, RecordingWatcher
@@ -74,7 +74,7 @@ def add_images(containerd: LocalContainerd) -> None:
     for blob in LOOSE_BLOBS:
         containerd.put_blob(NAMESPACE, blob.content)
     containerd.put_image(NAMESPACE, f"{NAME}:empty", WITH_EMPTY_LAYER)
-    archive = write_archive({f"{NAME}:imported": IMPORTED})
+    archive = build_archive({f"{NAME}:imported": IMPORTED})
     containerd.ctr(NAMESPACE, "images", "import", "--no-unpack", "-", stdin=archive)
 
     for tag, target in BROKEN_TAGS.items():

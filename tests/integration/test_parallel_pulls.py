@@ -20,13 +20,13 @@ from lab.nodes.holders import wait_until_served
 from lab.nodes.image import Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.upstream import LOGIN, NAME, PORT
+from lab.nodes.upstream import LOGIN, REGISTRY, UPSTREAM_PORT
 from lab.waiting import wait_until, wait_until_equal
 from tests.integration.front_door import HOLD, behind_front_door
 
 #: The lab's registry under a second name, so that it can work while the first name is down.
-_OTHER_PORT = PORT + 2
-_OTHER_REGISTRY = f"{NAME.partition(':')[0]}:{_OTHER_PORT}"
+_OTHER_PORT = UPSTREAM_PORT + 2
+_OTHER_REGISTRY = f"{REGISTRY.partition(':')[0]}:{_OTHER_PORT}"
 _CLOSED_PORT = 1
 _LAYER_BYTES = 20_000
 #: A busy node starts pulls this often.
@@ -48,10 +48,10 @@ def unstarted_lab(release: Release) -> Iterator[Lab]:
 @pytest.fixture
 def shared_lab(unstarted_lab: Lab) -> Iterator[Lab]:
     """The lab, with all programs running. conftest.py finds its logs by this fixture's name."""
-    unstarted_lab.heal()
+    unstarted_lab.repair_and_start()
     unstarted_lab.start_mirrors()
     yield unstarted_lab
-    unstarted_lab.upstream.namespace.mend()
+    unstarted_lab.upstream.namespace.restore_connectivity()
 
 
 def seed_holder(lab: Lab, repository: str, *, for_nodes: Sequence[Node]) -> Image:
@@ -78,7 +78,7 @@ def check_waiting_replicas(lab: Lab, repository: str, new: Image, *, stalled_ref
     """
     node = lab.nodes["stale-tags"]
     reference = f"{repository}:prod"
-    failures_before = node.rykte.sample("rykte_pulls_total", outcome="failed")
+    failures_before = node.rykte.read_metric("rykte_pulls_total", outcome="failed")
     seed_holder(lab, repository, for_nodes=[node])
     lab.upstream.push(new, repository, "prod")
     lab.upstream.push(stalled, *stalled_reference.split(":"))
@@ -109,7 +109,7 @@ def check_waiting_replicas(lab: Lab, repository: str, new: Image, *, stalled_ref
     wait_until_equal("the running pulls", lambda: node.rykte.api("pulls")["running"], [], timeout_s=20)
     assert failed_while_waiting == []
     assert failed_pulls(node, repository) == []
-    assert node.rykte.sample("rykte_pulls_total", outcome="failed") == failures_before
+    assert node.rykte.read_metric("rykte_pulls_total", outcome="failed") == failures_before
 
 
 @pytest.mark.containerd("containerd-2")
@@ -136,7 +136,7 @@ def busy_with_other_pulls(lab: Lab, nodes: Sequence[Node]) -> Iterator[None]:
         image = Image.of(repository, 1000)
         lab.upstream.push(image, repository, "v1")
         # Slow downloads would queue for containerd's three slots. A locked layer makes the pull last without a slot.
-        with node.containerd.locking(f"layer-{image.layers[0].digest}"):
+        with node.containerd.holding_download_open(f"layer-{image.layers[0].digest}"):
             call = Call(node.containerd.socket, "PullImage", f"{_OTHER_REGISTRY}/{repository}:v1", timeout_s=60)
             has_ended.wait(_BUSY_PULL_S)
         return call.outcome()
@@ -170,8 +170,8 @@ def test_in_an_outage_the_first_attempt_works_while_other_pulls_keep_beginning(s
     nodes = shared_lab.nodes["default"], shared_lab.nodes["stale-tags"]
     image = seed_holder(shared_lab, "team/needed", for_nodes=nodes)
     # The registry works under its other name, and refuses connections under its usual one.
-    shared_lab.upstream.namespace.redirect(_OTHER_PORT, PORT)
-    shared_lab.upstream.namespace.redirect(PORT, _CLOSED_PORT)
+    shared_lab.upstream.namespace.redirect(_OTHER_PORT, UPSTREAM_PORT)
+    shared_lab.upstream.namespace.redirect(UPSTREAM_PORT, _CLOSED_PORT)
 
     with busy_with_other_pulls(shared_lab, nodes):
         calls = [node.start_pull("team/needed:prod") for node in nodes]

@@ -18,7 +18,7 @@ from lab.nodes.holders import wait_until_forgotten, wait_until_known, wait_until
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.upstream import NAME
+from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until, wait_until_equal
 
 
@@ -32,7 +32,7 @@ def shared_lab(release: Release) -> Iterator[Lab]:
 @pytest.fixture
 def lab(shared_lab: Lab) -> Lab:
     """A running lab whose mirrors know each other."""
-    shared_lab.heal()
+    shared_lab.repair_and_start()
     shared_lab.start_mirrors()
     return shared_lab
 
@@ -59,7 +59,7 @@ def test_peers_serve_by_tag_and_by_digest_while_the_registry_is_stopped(lab: Lab
         assert node.has_whole(image)
         wait_until(
             f"{node.name} counts a request as served by a peer",
-            partial(node.rykte.sample, "rykte_mirror_requests_total", outcome="hit", source="peer"),
+            partial(node.rykte.read_metric, "rykte_mirror_requests_total", outcome="hit", source="peer"),
             satisfies=lambda hits: hits > 0,
         )
 
@@ -80,7 +80,7 @@ def test_a_removed_image_is_no_longer_served_and_the_other_nodes_forget_it(lab: 
     node = lab.nodes["n1"]
     others = lab.nodes_except(node)
     image = Image.of("removed", 1000, MEBIBYTE)
-    advertised = f"{NAME}/team/removed:v1", *image.digests
+    advertised = f"{REGISTRY}/team/removed:v1", *image.digests
 
     def status_of(reference: str) -> int:
         kind = "manifests" if reference in ("v1", image.digest) else "blobs"
@@ -146,7 +146,7 @@ def test_another_holder_sends_the_rest_if_one_is_lost_in_a_layer(lab: Lab, lose_
         holder.namespace.slow_down(megabit_per_s=20)  # together, they need 13 s for the layer
 
     sent_before = {holder.name: holder.namespace.sent_bytes() for holder in holders}
-    count_failovers = partial(puller.rykte.sample, "rykte_relay_failovers_total")
+    count_failovers = partial(puller.rykte.read_metric, "rykte_relay_failovers_total")
     failovers_before = count_failovers()
 
     def sent_by_holder() -> dict[str, int]:
@@ -211,7 +211,7 @@ def test_other_nodes_find_a_downloaded_layer_while_its_pull_still_runs(lab: Lab)
     delay_s = 600
 
     # A slow link would not do: the chunks of a large layer may take all download slots, and then the small one waits.
-    with lab.upstream.refusing(node.namespace, delay_s, delayed_layer.digest, kind="wait"):
+    with lab.upstream.delaying_responses(node.namespace, delay_s=delay_s, path=delayed_layer.digest):
         call = node.start_pull("team/landing:v1")
         try:
             wait_until_known(quick_layer.digest, holder=node, at=lab.nodes_except(node))

@@ -249,7 +249,7 @@ def test_a_worker_that_cannot_log_its_stacks_goes_on_serving(mirror: SickMirror,
 
 def test_the_doctor_reports_three_lost_workers_but_not_two(mirror: SickMirror) -> None:
     mirror.start()
-    started_at = mirror.node.sample("process_start_time_seconds")
+    started_at = mirror.node.read_metric("process_start_time_seconds")
     mirror.kill_worker_and_await_next()
     mirror.kill_worker_and_await_next()
     assert "mirror-restarts" not in mirror.run_doctor().stdout
@@ -261,13 +261,13 @@ def test_the_doctor_reports_three_lost_workers_but_not_two(mirror: SickMirror) -
     assert "SIGKILL" in doctor.stdout
     assert doctor.returncode == 1
     # The metrics show the start of the new worker.
-    assert mirror.node.sample("process_start_time_seconds") > started_at > 0
+    assert mirror.node.read_metric("process_start_time_seconds") > started_at > 0
 
 
 def test_plain_gunicorn_also_gives_process_metrics_and_stacks(mirror: SickMirror) -> None:
     mirror.start_by_gunicorn()
     for name in ("start_time_seconds", "resident_memory_bytes", "cpu_seconds_total", "open_fds"):
-        assert mirror.node.sample(f"process_{name}") > 0
+        assert mirror.node.read_metric(f"process_{name}") > 0
 
     mirror.cause_fault(sick.stall_in_sleep)
     mirror.wait_for_events_with("stall_in_sleep")

@@ -38,7 +38,7 @@ def lab(shared_lab: Lab) -> Lab:
     # n3 gets the slow disk, and needs RWF_NOWAIT to see that a read would wait. Debian's Python has the flag, also in
     # the image. But the lab's Python can be conda-forge's, which lacks it.
     shared_lab.nodes["n3"].rykte.launcher = (sys.executable,)
-    shared_lab.heal()
+    shared_lab.repair_and_start()
     shared_lab.start_mirrors()
     return shared_lab
 

@@ -16,7 +16,7 @@ from lab.nodes.holders import wait_until_known, wait_until_served
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.upstream import LOGIN, NAME
+from lab.nodes.upstream import LOGIN, REGISTRY
 from lab.waiting import wait_until_equal
 from tests.integration.front_door import behind_front_door
 from tests.integration.pushes import push_for_two_platforms, push_image
@@ -32,7 +32,7 @@ def shared_lab(release: Release) -> Iterator[Lab]:
     """The strict tags are also immutable, so only `--strict-registry` keeps mirrors from resolving them."""
     with Lab(release, ("n1", "n2", "n3"), immutable_tags=f"{STRICT}:") as lab:
         for node in lab.nodes.values():
-            node.rykte.options = ("--strict-registry", f"{NAME}/{STRICT}")
+            node.rykte.options = ("--strict-registry", f"{REGISTRY}/{STRICT}")
         lab.start_upstream()
         lab.start_containerds()
         lab.start_mirrors()
@@ -42,7 +42,7 @@ def shared_lab(release: Release) -> Iterator[Lab]:
 @pytest.fixture
 def nodes(shared_lab: Lab) -> Sequence[Node]:
     """The nodes, with a running registry."""
-    shared_lab.heal()
+    shared_lab.repair_and_start()
     return tuple(shared_lab.nodes.values())
 
 
@@ -67,7 +67,7 @@ def test_the_right_secret_gets_manifests_from_the_registry_and_blobs_from_a_peer
     holder, by_tag, by_digest = nodes
     image = push_image(shared_lab, STRICT, seed="right", tag="right")
     blobs = [digest for digest in image.digests if digest != image.digest]
-    with shared_lab.upstream.login_needed():
+    with shared_lab.upstream.requiring_login():
         holder.pull(f"{STRICT}:right", login=LOGIN)
 
         for node, name in (by_tag, f"{STRICT}:right"), (by_digest, f"{STRICT}@{image.digest}"):
@@ -84,7 +84,7 @@ def test_a_wrong_secret_or_none(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     """With a wrong secret or none, the pull fails, also on the node that has the image."""
     holder, other, _ = nodes
     image = push_image(shared_lab, STRICT, seed="wrong", tag="wrong")
-    with shared_lab.upstream.login_needed():
+    with shared_lab.upstream.requiring_login():
         holder.pull(f"{STRICT}:wrong", login=LOGIN)
         wait_until_known(image.layers[0].digest, holder=holder, at=other)
 

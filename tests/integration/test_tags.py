@@ -25,7 +25,7 @@ from lab.nodes.containerd import Release
 from lab.nodes.holders import wait_until_known, wait_until_served
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.upstream import LOGIN, NAME, Request
+from lab.nodes.upstream import LOGIN, REGISTRY, Request
 from lab.waiting import wait_until
 from tests.integration.front_door import behind_front_door
 from tests.integration.pushes import push_for_two_platforms, push_image
@@ -45,7 +45,7 @@ def unstarted_lab(release: Release) -> Iterator[Lab]:
 @pytest.fixture
 def shared_lab(unstarted_lab: Lab) -> Lab:
     """The lab, with the registry and all containerds running. conftest.py finds its logs by this fixture's name."""
-    unstarted_lab.heal()
+    unstarted_lab.repair_and_start()
     return unstarted_lab
 
 
@@ -75,9 +75,9 @@ def wait_until_confirmation_is_saved(node: Node, digest: str) -> None:
 
 def explain_and_pull(node: Node, reference: str) -> str:
     """Pull a tag, and return its digest. `rykte explain` must name that digest beforehand, and count no conflict."""
-    conflicts_before = node.rykte.sample("rykte_tag_conflicts_total")
-    explained_digest = node.rykte.api(f"explain?image={NAME}/{reference}")["digest"]
-    assert node.rykte.sample("rykte_tag_conflicts_total") == conflicts_before
+    conflicts_before = node.rykte.read_metric("rykte_tag_conflicts_total")
+    explained_digest = node.rykte.api(f"explain?image={REGISTRY}/{reference}")["digest"]
+    assert node.rykte.read_metric("rykte_tag_conflicts_total") == conflicts_before
 
     node.pull(reference)
     assert node.points_to(reference) == explained_digest
@@ -117,8 +117,8 @@ def test_remains_of_a_deleted_image_do_not_hide_the_new_one(shared_lab: Lab, nod
     has_other_platform.pull_by_ctr(reference, "--platform", "linux/arm64")
 
     new = push_for_two_platforms(shared_lab, "team/deleted", seed="new")
-    shared_lab.upstream.forget("team/deleted", old.blobs)
-    wait_until_known(f"{NAME}/{reference}", holder=has_other_platform, at=newcomer)
+    shared_lab.upstream.remove_from_repository("team/deleted", old.blobs)
+    wait_until_known(f"{REGISTRY}/{reference}", holder=has_other_platform, at=newcomer)
 
     for node in has_other_platform, newcomer:
         node.pull(reference)
@@ -131,7 +131,7 @@ def test_credentials(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     reference = "team/private:main"
     unknown_digest = f"team/private@sha256:{'1' * 64}"
     image = push_image(shared_lab, "team/private", seed="1")
-    with shared_lab.upstream.login_needed():
+    with shared_lab.upstream.requiring_login():
         holder.pull(reference, login=LOGIN)
         wait_until_served(reference, *image.digests, holder=holder, at=puller)
 
@@ -203,7 +203,7 @@ def test_an_immutable_tag_fails_only_once_for_a_platform_that_is_gone(shared_lab
     old = push_for_two_platforms(shared_lab, IMMUTABLE, seed="old", tag="platforms")
     holder.pull(reference)
     new = push_for_two_platforms(shared_lab, IMMUTABLE, seed="new", tag="platforms")
-    shared_lab.upstream.forget(IMMUTABLE, old.blobs)
+    shared_lab.upstream.remove_from_repository(IMMUTABLE, old.blobs)
     wait_until_served(reference, holder=holder, at=puller)
 
     with pytest.raises(CommandFailed):
@@ -223,14 +223,14 @@ def test_a_pull_keeps_an_import(shared_lab: Lab, nodes: Sequence[Node], platform
     wait_until_confirmation_is_saved(peer, str(pulled.digest))
 
     imported = build_image([tar_layer({"data": reference.encode()})])
-    importer.containerd.import_as_k3s(f"{NAME}/{reference}", imported)
+    importer.containerd.import_as_k3s(f"{REGISTRY}/{reference}", imported)
     wait_until_served(reference, holder=peer, at=[importer, newcomer])
     wait_until_served(reference, holder=importer, at=newcomer)
 
     assert explain_and_pull(importer, reference) == str(imported.digest)
     # That pull has removed containerd's mark of an import, which must change nothing for the next pull.
     assert explain_and_pull(importer, reference) == str(imported.digest)
-    assert importer.rykte.api(f"explain?image={NAME}/{reference}&scope=cluster")["digest"] == str(pulled.digest)
+    assert importer.rykte.api(f"explain?image={REGISTRY}/{reference}&scope=cluster")["digest"] == str(pulled.digest)
     assert explain_and_pull(newcomer, reference) == str(pulled.digest)
 
 
@@ -239,12 +239,12 @@ def test_a_pull_of_the_same_digest_removes_the_mark_of_an_import(shared_lab: Lab
     node = nodes[0]
     reference = "team/imported:main"
     image = push_for_two_platforms(shared_lab, "team/imported", seed="1")
-    node.containerd.import_as_k3s(f"{NAME}/{reference}", image)
+    node.containerd.import_as_k3s(f"{REGISTRY}/{reference}", image)
 
     with closing(ContainerdApi(node.containerd.socket, "k8s.io")) as api:
-        assert api.image(f"{NAME}/{reference}").is_imported
+        assert api.image(f"{REGISTRY}/{reference}").is_imported
         node.pull(reference)
-        assert not api.image(f"{NAME}/{reference}").is_imported
+        assert not api.image(f"{REGISTRY}/{reference}").is_imported
 
 
 # -- the registry is down -------------------------------------------------------
@@ -255,7 +255,7 @@ def test_an_outage_is_bridged_at_once_and_a_rate_limit_only_for_stale_tags(
 ) -> None:
     """One image's token service is down, and the other images get a 429. Both cases wait, so they run side by side."""
     holder, default_node, stale_tags_node, _ = nodes
-    strict_repository = f"{NAME.partition(':')[0]}/team/secret"
+    strict_repository = f"{REGISTRY.partition(':')[0]}/team/secret"
     stale_tags_node.rykte.stop()
     stale_tags_node.rykte.options = ("--stale-tags", ".", "--strict-registry", strict_repository)
     shared_lab.start_mirrors(stale_tags_node.name)
@@ -296,7 +296,7 @@ def test_an_outage_is_bridged_at_once_and_a_rate_limit_only_for_stale_tags(
 
     wait_until(
         "a tag is counted as resolved in an outage",
-        partial(default_node.rykte.sample, "rykte_outage_tags_total"),
+        partial(default_node.rykte.read_metric, "rykte_outage_tags_total"),
         satisfies=lambda count: count > 0,
     )
     stale_tags_node.rykte.stop()  # the next test starts it without the options
@@ -306,7 +306,7 @@ def test_in_an_outage_the_digest_wins_that_the_registry_confirmed_last(shared_la
     """Three nodes write an older image under the tag afterwards, so the dates of containerd's records mislead."""
     reimporter, last_confirmed, puller, retagger = nodes
     reference = "team/differs:main"
-    full_name = f"{NAME}/{reference}"
+    full_name = f"{REGISTRY}/{reference}"
     archive = str(shared_lab.directory / "old.tar")
     old = push_image(shared_lab, "team/differs", seed="old")
     reimporter.pull(reference)
@@ -325,7 +325,7 @@ def test_in_an_outage_the_digest_wins_that_the_registry_confirmed_last(shared_la
     puller.containerd.import_as_k3s(full_name, build_image([tar_layer({"data": b"oldest"})]))
     shared_lab.upstream.push(old, "team/differs", "older")
     retagger.pull("team/differs:older")
-    retagger.containerd.ctr("images", "tag", f"{NAME}/team/differs:older", full_name)
+    retagger.containerd.ctr("images", "tag", f"{REGISTRY}/team/differs:older", full_name)
 
     # After a restart, the mirrors know only what they have saved.
     for node in reimporter, last_confirmed:
@@ -336,8 +336,8 @@ def test_in_an_outage_the_digest_wins_that_the_registry_confirmed_last(shared_la
 
     with shared_lab.registry_refusing_connections():
         assert explain_and_pull(puller, reference) == new.digest
-        assert puller.rykte.api("status")["registries"] == {NAME: "down"}
-        assert puller.rykte.api("doctor")["outages"] == [NAME]
+        assert puller.rykte.api("status")["registries"] == {REGISTRY: "down"}
+        assert puller.rykte.api("doctor")["outages"] == [REGISTRY]
         newest = push_image(shared_lab, "team/differs", seed="newest")
 
     # As soon as the registry is back, it resolves the tag again.
@@ -354,7 +354,7 @@ def test_a_delayed_pull(shared_lab: Lab, nodes: Sequence[Node], delayed_part: st
     old = push_image(shared_lab, repository, seed="old")
     delayed_digest = old.digest if delayed_part == "manifest" else old.layers[1].digest
 
-    with tenant.containerd.locking(f"{delayed_part}-{delayed_digest}"):
+    with tenant.containerd.holding_download_open(f"{delayed_part}-{delayed_digest}"):
         delayed_pull = tenant.start_pull(reference, timeout_s=180)
         wait_until(
             "the registry is asked for the tag",
@@ -387,7 +387,7 @@ def test_a_member_that_invents_an_outage(shared_lab: Lab, nodes: Sequence[Node])
     foreign = push_image(shared_lab, "team/private-target", seed="foreign")
     hostile.pull(reference)
     real = push_image(shared_lab, "team/private-target", seed="real")
-    wait_until_known(f"{NAME}/{reference}", holder=hostile, at=victim)
+    wait_until_known(f"{REGISTRY}/{reference}", holder=hostile, at=victim)
 
     with shared_lab.registry_refusing_connections(hostile), behind_front_door(shared_lab):
         assert not victim.try_pull(reference, login=WRONG_LOGIN).ok

@@ -24,7 +24,7 @@ from lab.nodes.interception import Fault
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.rykte import METRICS_PORT
-from lab.nodes.upstream import NAME, PORT
+from lab.nodes.upstream import REGISTRY, UPSTREAM_PORT
 from lab.waiting import wait_until, wait_until_equal
 
 #: The links also carry headers, gossip and the doctor's test requests.
@@ -42,7 +42,7 @@ _METRIC_PATTERNS = {
 def shared_lab(release: Release) -> Iterator[Lab]:
     """n1 and n2 are in the zone `west`, and n3 in `east`. n2 and n3 have containerd 2. No mirror runs yet."""
     with Lab(release, ("n1", "n2", "n3"), immutable_tags="team/fixed:", more_releases=[DEFAULT_RELEASE] * 2) as lab:
-        lab.heal()
+        lab.repair_and_start()
         for node in lab.nodes.values():
             # With a limit, a body never changes to several holders, which would discard the bytes on their way.
             node.rykte.options = ("--upload-rate", "100GB", "--zone", "east" if node.name == "n3" else "west")
@@ -66,7 +66,7 @@ def read_logged_pull(node: Node, repository: str) -> LoggedPull:
     """If the machine stands still, a pull can get several lines in the log. They are added up."""
     events = [json.loads(line) for line in node.rykte.process.log.read_text().splitlines() if '"pull"' in line]
     pulls = [
-        event for event in events if event["event"] == "pull" and event["image"].startswith(f"{NAME}/{repository}")
+        event for event in events if event["event"] == "pull" and event["image"].startswith(f"{REGISTRY}/{repository}")
     ]
     latest_values = {key: value for pull in pulls for key, value in pull.items()}
     reasons = {pull["fallback_reasons"] for pull in pulls if "fallback_reasons" in pull}
@@ -147,7 +147,7 @@ def start_mirrors_and_pull_from_failing_holders(lab: Lab) -> None:
     for interception in interceptions:
         token = lab.directory / f"{interception.node.name}.token"
         # Each response ends after `value` bytes.
-        interception.spoil(
+        interception.set_faults(
             [
                 Fault("end", token, value=6 * MEBIBYTE, path=first_layer.digest),
                 Fault("end", token, value=900_000, path=second_layer.digest),
@@ -190,7 +190,10 @@ def test_all_reports_agree_with_the_lab_after_each_kind_of_pull(shared_lab: Lab)
     # An outage, in which the eastern node pulls from the west.
     wait_until_tag_is_served("app", holders=[first, second], at=eastern)
     wait_until_equal(
-        "the registry's state at n3", lambda: eastern.rykte.api("status")["registries"].get(NAME), "up", timeout_s=20
+        "the registry's state at n3",
+        lambda: eastern.rykte.api("status")["registries"].get(REGISTRY),
+        "up",
+        timeout_s=20,
     )
     lab.upstream.process.stop()
     eastern.pull("app:v1")
@@ -200,7 +203,7 @@ def test_all_reports_agree_with_the_lab_after_each_kind_of_pull(shared_lab: Lab)
     assert "first" in miss.fallback_reasons
     assert hit.from_registry == 0
     assert outage.from_registry == 0
-    assert eastern.rykte.sample("rykte_registry_down", registry=NAME) == 1
+    assert eastern.rykte.read_metric("rykte_registry_down", registry=REGISTRY) == 1
 
     # Each report's sums agree with the registry's log and with the links.
     sent_by_registry = sum(request.sent_bytes for request in lab.upstream.requests() if request.method == "GET")
@@ -261,7 +264,7 @@ def test_a_cancelled_pull_and_a_pull_past_the_mirror_are_counted(shared_lab: Lab
     assert MEBIBYTE <= cancelled.from_registry <= registry_host.sent_bytes() < 64 * MEBIBYTE
 
     # A pull that never asks the mirror counts too.
-    lab.without_mirrors(node.name)
+    lab.bypass_mirrors(node.name)
     call = start_crawling_pull(lab, node, "unseen", mebibytes=12)
     traffic_in_metrics(lab)  # the mirror responds, so it has noticed the download
     registry_host.full_speed()
@@ -270,15 +273,17 @@ def test_a_cancelled_pull_and_a_pull_past_the_mirror_are_counted(shared_lab: Lab
     whole_image = pytest.approx(12 * MEBIBYTE, rel=_TOLERANCE)
     assert unseen.fallback_reasons == "unseen"
     assert unseen.from_registry == whole_image
-    assert node.rykte.sample("rykte_registry_bytes_total") - cancelled.from_registry == whole_image
+    assert node.rykte.read_metric("rykte_registry_bytes_total") - cancelled.from_registry == whole_image
 
 
 def test_a_cache_is_named_as_a_possible_sender(shared_lab: Lab) -> None:
     """The mirror can't see which host of hosts.toml has sent an image. So a rollout names them all, on any node."""
     node, other, _ = shared_lab.nodes.values()
-    cache = f"{shared_lab.upstream.namespace.address}:{PORT}"  # the lab's registry under another name
-    (node.containerd.certs / NAME).mkdir()
-    (node.containerd.certs / NAME / "hosts.toml").write_text(f'server = "http://{NAME}"\n[host."http://{cache}"]\n')
+    cache = f"{shared_lab.upstream.namespace.address}:{UPSTREAM_PORT}"  # the lab's registry under another name
+    (node.containerd.certs_dir / REGISTRY).mkdir()
+    (node.containerd.certs_dir / REGISTRY / "hosts.toml").write_text(
+        f'server = "http://{REGISTRY}"\n[host."http://{cache}"]\n'
+    )
     shared_lab.start_mirrors(node.name, other.name)
     push_v1(shared_lab, "cached", layer_mebibytes=[2])
 

@@ -122,7 +122,7 @@ _STEPS_OF_A_GUEST = (
 
 def write_settings(lab: Lab, node: Node, registry: ScriptedRegistry, settings: Settings) -> None:
     """Write the registry's directory in certs.d, as an operator does before the install."""
-    directory = node.containerd.certs / (settings.name_in_images or registry.name)
+    directory = node.containerd.certs_dir / (settings.name_in_images or registry.name)
     directory.mkdir()
     pem = lab.directory / UNTRUSTED
     if settings.hosts_toml:

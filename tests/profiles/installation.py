@@ -21,7 +21,7 @@ from lab.nodes.containerd import RELEASES
 from lab.nodes.cri import record_pod
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.process import Process, inside
+from lab.nodes.process import Process, namespace_prefix
 from lab.nodes.upstream import PASSWORDS
 from lab.profiles.profile import PROFILES
 from lab.waiting import wait_until
@@ -110,9 +110,11 @@ class Installation(Lab):
         config_file.write_text(yaml.dump(upstream_config | settings | {"http": http}))
 
         command = ["docker-registry", "serve", config_file]
-        self._registries[host] = Process(command, self.upstream.namespace, self._hosts, self.directory / f"{host}.log")
+        self._registries[host] = Process(
+            command, self.upstream.namespace, self._etc_hosts, self.directory / f"{host}.log"
+        )
         self._registries[host].start()
-        wait_until(f"{host} listens", partial(self.upstream.listens, port))
+        wait_until(f"{host} listens", partial(self.upstream.is_listening, port))
         return certificate.read_text()
 
     def _write_node_files(self, node: Node, *, public_ca: str, company_ca: str) -> None:
@@ -156,7 +158,9 @@ class Installation(Lab):
             for container in self.mirror_pod["containers"]:
                 name = f"{node.name}/{container['name']}"
                 command = self._prepare_container(node, self.mirror_pod, container)
-                self.containers[name] = Process(command, node.namespace, self._hosts, self.directory / f"{name}.log")
+                self.containers[name] = Process(
+                    command, node.namespace, self._etc_hosts, self.directory / f"{name}.log"
+                )
                 self.containers[name].start()
             node.rykte.process = self.containers[f"{node.name}/mirror"]
         self.start_mirrors()
@@ -209,7 +213,7 @@ class Installation(Lab):
     # --- What the kubelet would do
 
     def _run_container(self, node: Node, pod: Spec, container: Spec) -> subprocess.CompletedProcess[str]:
-        command = [*inside(node.namespace, self._hosts), *self._prepare_container(node, pod, container)]
+        command = [*namespace_prefix(node.namespace, self._etc_hosts), *self._prepare_container(node, pod, container)]
         result = subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=120, check=False)
         print(f"{node.name}/{container['name']}: {result.stdout}")
         return result

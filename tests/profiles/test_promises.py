@@ -147,7 +147,7 @@ def share_a_running_download(cluster: Installation) -> None:
     for node in cluster.nodes.values():
         assert node.has_whole(image)
     # The source `growing` is a file that containerd is still writing.
-    assert cluster.nodes[HOLDER].rykte.sample("rykte_sent_bytes_total", source="growing")
+    assert cluster.nodes[HOLDER].rykte.read_metric("rykte_sent_bytes_total", source="growing")
 
 
 def start_many_pods_at_once(cluster: Installation) -> None:
@@ -188,7 +188,7 @@ def assert_mirror_lists_these_pulls(node: Node, image_by_name: dict[str, Image])
     for pull in listed_pulls:
         assert pull["image"] in image_by_name
         assert pull["digest"] == image_by_name[pull["image"]].digest
-    assert not node.rykte.sample("rykte_pulls_total", outcome="failed")
+    assert not node.rykte.read_metric("rykte_pulls_total", outcome="failed")
 
 
 def fill_disk_to_the_kubelets_limit(cluster: Installation, node: Node) -> None:
@@ -216,7 +216,7 @@ def follow_a_moving_tag(cluster: Installation, registry: str) -> None:
     give_to_holder(cluster, name, old_image)
 
     # The registry loses the layers, so they can only come from the holder.
-    cluster.upstream.forget("app", [Digest.parse(layer.digest) for layer in old_image.layers])
+    cluster.upstream.remove_from_repository("app", [Digest.parse(layer.digest) for layer in old_image.layers])
     assert_pull_gives(puller, name, old_image)
 
     # The tag moves to an image that no node has.
@@ -259,7 +259,7 @@ def pull_during_an_outage(cluster: Installation, held_images: dict[str, Image]) 
     for pull in pulls:
         pull.result()  # raises if the pull has failed
 
-    cluster.upstream.namespace.mend()
+    cluster.upstream.namespace.restore_connectivity()
     wait_until(
         "the mirror has seen the end of the outage",
         lambda: puller.rykte.api("status")["registries"],

@@ -31,7 +31,7 @@ from lab.kubernetes.release import MirrorPod
 from lab.loopback.mirrors import LoopbackNode
 from lab.nodes.command import CommandFailed, run
 from lab.nodes.upstream import LOGIN
-from lab.nodes.upstream import NAME as REGISTRY_HOST
+from lab.nodes.upstream import REGISTRY as REGISTRY_HOST
 from lab.waiting import wait_until, wait_until_equal
 from release.build import ARCHITECTURES, ROOT, prepare_chart
 from release.pages import switched, users_pages
@@ -75,7 +75,7 @@ def cluster(release_dir: Path) -> Iterator[Cluster]:
         for_registry = ("PLAIN_HTTP=1", f"REGISTRY_USER={user}", f"REGISTRY_PASSWORD={password}")
         with_key = (f"COSIGN_KEY={key_prefix}.key", "COSIGN_PASSWORD=")
         offline = ("COSIGN_USE_SIGNING_CONFIG=false", "COSIGN_TLOG_UPLOAD=false")
-        with cluster.upstream.login_needed():
+        with cluster.upstream.requiring_login():
             cluster.run("env", *for_registry, *with_key, *offline, str(ROOT / "release/publish.sh"), str(release_dir))
         yield cluster
 

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from lab.nodes.containerd import ADVISED_CHUNKS, ADVISED_CRI_CHUNKS, Release
+from lab.nodes.containerd import Release
+from lab.nodes.containerd_config import ADVISED_CHUNKS, ADVISED_CRI_CHUNKS
 from lab.nodes.cri import Call, Outcome
 from lab.nodes.herd import pull_everywhere
 from lab.nodes.holders import wait_until_known
@@ -42,8 +43,8 @@ def shared_lab(release: Release) -> Iterator[Lab]:
     """
     with Lab(release, NODE_NAMES) as lab:
         for node in lab.nodes.values():
-            node.containerd.use_chunks()
-        lab.heal()
+            node.containerd.configure_chunks()
+        lab.repair_and_start()
         lab.start_mirrors()
         yield lab
 
@@ -53,8 +54,8 @@ def discarding_lab(release: Release) -> Iterator[Lab]:
     """Like `shared_lab`, with the page's settings for containerds that delete each layer after unpacking it."""
     with Lab(release, NODE_NAMES) as lab:
         for node in lab.nodes.values():
-            node.containerd.discard_layers_and_use_chunks()
-        lab.heal()
+            node.containerd.configure_discarding_and_chunks()
+        lab.repair_and_start()
         lab.start_mirrors()
         yield lab
 
@@ -109,7 +110,7 @@ def test_the_page_advises_the_settings_that_are_tested_here() -> None:
 def test_a_rollout_costs_the_registry_one_copy_and_containerd_little_memory(
     shared_lab: Lab, images: list[Image]
 ) -> None:
-    with shared_lab.upstream.slow_connections(CONNECTION_MBIT):
+    with shared_lab.upstream.limiting_each_connection(CONNECTION_MBIT):
         pulls_by_node = pull_everywhere(shared_lab, *images, timeout_s=800)
         outcomes = finish_successfully(pull for pulls in pulls_by_node.values() for pull in pulls)
 
@@ -133,7 +134,7 @@ def test_nodes_that_discard_layers_share_one_copy_also_with_a_later_node(discard
     lab.upstream.push(image, "discarded", "v1")
 
     # Two nodes pull at the same time.
-    with lab.upstream.slow_connections(CONNECTION_MBIT):
+    with lab.upstream.limiting_each_connection(CONNECTION_MBIT):
         pulls = [node.start_pull("discarded:v1", timeout_s=120) for node in early_nodes]
         finish_successfully(pulls)
     chunks = [request for request in chunk_requests(lab) if layer.digest in request.path]
@@ -154,7 +155,7 @@ def test_the_other_nodes_finish_a_layer_whose_root_dies(shared_lab: Lab, cuts_ne
     image = Image.of("orphan", 200 * MEBIBYTE)
     (layer,) = image.layers
 
-    with shared_lab.upstream.slow_connections(CONNECTION_MBIT):
+    with shared_lab.upstream.limiting_each_connection(CONNECTION_MBIT):
         pulls_by_node = pull_everywhere(shared_lab, image)
         wait_until(
             "a node has passed on a few chunks",

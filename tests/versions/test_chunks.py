@@ -11,7 +11,7 @@ from http import HTTPStatus
 
 import pytest
 
-from lab.nodes.containerd import CHUNK_BYTES
+from lab.nodes.containerd_config import CHUNK_BYTES
 from lab.nodes.cri import Call
 from lab.nodes.holders import wait_until_known, wait_until_served
 from lab.nodes.image import MEBIBYTE, Image
@@ -30,7 +30,7 @@ SINGLE_STREAM_MESSAGE = "remote host ignored content range, forcing parallelism 
 @pytest.fixture
 def lab(shared_lab: Lab) -> Lab:
     """A running lab whose mirrors know each other."""
-    shared_lab.heal()
+    shared_lab.repair_and_start()
     shared_lab.start_mirrors()
     return shared_lab
 

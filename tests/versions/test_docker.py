@@ -15,7 +15,7 @@ from lab.nodes.holders import wait_until_known
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.upstream import NAME as REGISTRY
+from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until, wait_until_equal
 
 pytestmark = pytest.mark.containerd("containerd-2")
@@ -74,7 +74,7 @@ def hosts(shared_lab: Lab) -> Iterator[HostPair]:
         shared_lab.start_upstream()
         shared_lab.start_mirrors("n1", "n2")
         for host in (holder, puller):
-            wait_until(f"Docker responds on {host.node.name}", host.docker.answers, timeout_s=30)
+            wait_until(f"Docker responds on {host.node.name}", host.docker.is_responding, timeout_s=30)
         yield HostPair(shared_lab, holder, puller)
     finally:
         for host in (holder, puller):
@@ -94,7 +94,7 @@ def wait_for_findings(node: Node, expected: set[str]) -> None:
 def test_layers_come_from_the_peer(hosts: HostPair, download: Download) -> None:
     repository = download.__name__
     image = hosts.share_new_image(repository, by=download)
-    bytes_from_peers = partial(hosts.puller.node.rykte.sample, "rykte_peer_bytes_total")
+    bytes_from_peers = partial(hosts.puller.node.rykte.read_metric, "rykte_peer_bytes_total")
     bytes_before = bytes_from_peers()
 
     download(hosts.puller, repository)
@@ -116,7 +116,7 @@ def test_a_push_reaches_the_registry_although_the_mirror_is_first_in_hosts_toml(
 def test_the_rest_comes_from_the_registry_if_the_holder_is_much_too_slow(hosts: HostPair, download: Download) -> None:
     repository = f"late-{download.__name__}"
     image = hosts.share_new_image(repository, by=download, mebibytes=30)
-    count_fallbacks = partial(hosts.puller.node.rykte.sample, "rykte_pulls_total", outcome="done", fell_back="yes")
+    count_fallbacks = partial(hosts.puller.node.rykte.read_metric, "rykte_pulls_total", outcome="done", fell_back="yes")
     fallbacks_before = count_fallbacks()
 
     hosts.holder.node.namespace.slow_down(megabit_per_s=8)  # needs 30 s for the image

@@ -106,7 +106,7 @@ def test_checks_run_the_verifier(shared_lab: Lab) -> None:
     """A refusal shows that the registry works, and a check that times out before the refusal shows nothing."""
     containerd = shared_lab.nodes["node"].containerd
     with ScriptedRegistry(shared_lab) as registry, closing(ContainerdApi(containerd.socket, "k8s.io")) as api:
-        check = RegistryChecker(api, partial(find_routes, containerd.certs, containerd.config))
+        check = RegistryChecker(api, partial(find_routes, containerd.certs_dir, containerd.config))
         unsigned_name, _ = registry.push("public")
         check_with_timeout = partial(check, parse_image_name(unsigned_name))
 

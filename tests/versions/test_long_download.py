@@ -19,7 +19,7 @@ _HEAD_TIMEOUT_S = 30
 
 @pytest.mark.containerd("containerd-2.4")
 def test_nodes_stay_with_their_mirrors_for_layers_whose_download_begins_after_the_timeout(shared_lab: Lab) -> None:
-    shared_lab.heal()
+    shared_lab.repair_and_start()
     shared_lab.start_mirrors()
     image = Image.of("herd/long", *[13 * MEBIBYTE] * 6)
     registry_host = shared_lab.upstream.namespace

@@ -18,7 +18,7 @@ from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.rykte import COMMAND, PYTHON, REGISTRY_PORT
-from lab.nodes.upstream import NAME
+from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until, wait_until_equal
 from tests.integration.pushes import push_image
 
@@ -62,8 +62,8 @@ def start_previous_mirror(lab: Lab, source: Path) -> None:
     assert imported_file.startswith(str(source)), "Python still imports today's code"
 
     node = lab.nodes["previous"]
-    add_mirror = f"mirror add --registry http://{NAME} --mirror http://127.0.0.1:{REGISTRY_PORT}".split()
-    add_mirror += [f"--certs-dir={node.containerd.certs}", f"--key-file={lab.key_file}"]
+    add_mirror = f"mirror add --registry http://{REGISTRY} --mirror http://127.0.0.1:{REGISTRY_PORT}".split()
+    add_mirror += [f"--certs-dir={node.containerd.certs_dir}", f"--key-file={lab.key_file}"]
     run(*with_previous_source, str(COMMAND), *add_mirror)
 
     node.rykte.launcher = with_previous_source

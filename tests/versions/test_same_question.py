@@ -33,7 +33,7 @@ def download_status(asker: Node, digest: str) -> int:
 def test_a_blob_is_found_twice_in_a_row_with_one_two_and_three_holders(shared_lab: Lab) -> None:
     shared_lab.add_node("n4")
     asker, *others = shared_lab.nodes.values()
-    shared_lab.heal()
+    shared_lab.repair_and_start()
     shared_lab.start_mirrors()
     shared_lab.upstream.push(IMAGE, REPOSITORY, "v1")
 

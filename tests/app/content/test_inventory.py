@@ -23,7 +23,7 @@ from app.content.values import ContentInfo, Descriptor, Image, NotFound, StoreUn
 from app.content.walk import media_type_of, walk
 from app.oci.key import Digest, Key, parse_image_name
 from app.oci.media_types import OCI_INDEX, OCI_MANIFEST
-from lab.images import TestBlob, TestImage, build_image, build_index, parsing
+from lab.images import TestBlob, TestImage, build_image, build_index, manifest_reader
 from tests.contracts.content_store import BlobAdded, BlobRemoved, Change, RecordingWatcher, Tagged, Untagged
 
 NAME = "registry.test/team/app:1"
@@ -536,7 +536,9 @@ ANY_TARGET = st.sampled_from(
 def _repositories_with_blob(
     digest: Digest, images: Iterable[Image], files: dict[Digest, bytes]
 ) -> set[tuple[str, str]]:
-    keys = [parse_image_name(image.name) for image in images if digest in walk(image.target, parsing(files)).parts]
+    keys = [
+        parse_image_name(image.name) for image in images if digest in walk(image.target, manifest_reader(files)).parts
+    ]
     return {(key.registry, key.repository) for key in keys}
 
 

@@ -23,7 +23,7 @@ from app.content.walk import (
 )
 from app.oci.key import ALGORITHMS, Digest
 from app.oci.media_types import DOCKER_LIST, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST
-from lab.images import OCI_LAYER, TestBlob, build_image, build_index, build_manifest, parsing
+from lab.images import OCI_LAYER, TestBlob, build_image, build_index, build_manifest, manifest_reader
 
 #: A valid descriptor, as a manifest has it.
 CONFIG = build_image().config.as_json()
@@ -43,7 +43,7 @@ def _contents_of(blobs: Iterable[TestBlob]) -> dict[Digest, bytes]:
 
 def _types_of_parts(top: TestBlob, *other_blobs: TestBlob) -> dict[Digest, str]:
     """Walk from `top` on a node that has these blobs, and return the media type of each part that is found."""
-    parts = walk(top.descriptor, parsing(_contents_of([top, *other_blobs]))).parts
+    parts = walk(top.descriptor, manifest_reader(_contents_of([top, *other_blobs]))).parts
     return {part.digest: part.media_type for part in parts.values()}
 
 
@@ -51,7 +51,7 @@ def _types_of_parts(top: TestBlob, *other_blobs: TestBlob) -> dict[Digest, str]:
 
 
 def test_the_parts_of_a_manifest_are_itself_its_config_and_its_layers() -> None:
-    parts = walk(AMD.target, parsing(_contents_of([AMD.manifest]))).parts
+    parts = walk(AMD.target, manifest_reader(_contents_of([AMD.manifest]))).parts
 
     assert list(parts.values()) == [AMD.target, AMD.config.descriptor, *(layer.descriptor for layer in AMD.layers)]
 
@@ -67,7 +67,7 @@ def test_a_layer_of_several_platforms_is_one_part() -> None:
     arm = build_image([b"base", b"two"], "linux/arm64")
     index = build_index({"linux/amd64": amd, "linux/arm64": arm})
 
-    parts = walk(index.target, parsing(_contents_of(index.blobs.values()))).parts
+    parts = walk(index.target, manifest_reader(_contents_of(index.blobs.values()))).parts
 
     assert len(parts) == len(index.blobs)
     assert {part.digest for part in parts.values()} == index.blobs.keys()
@@ -275,7 +275,7 @@ def test_a_manifest_above_the_size_limit_is_not_parsed() -> None:
 
 
 def _has_platform(top: Digest, platform: str, *, blobs: Iterable[TestBlob]) -> bool:
-    return any(manifests_for(top, platform, parsing(_contents_of(blobs))))
+    return any(manifests_for(top, platform, manifest_reader(_contents_of(blobs))))
 
 
 @pytest.mark.parametrize(
