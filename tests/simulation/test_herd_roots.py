@@ -105,6 +105,7 @@ def test_a_child_waits_for_an_unreachable_root_only_once(run: Run) -> None:
     """A child that has failed to connect to the root during the first layers does not try again for the others.
 
     A firewall blocks connections to the root, while the root's own messages still say that it is downloading.
+    No rule in `app/` cites this test; the closest one cites the next.
     """
     root = Host(containerd=_CONTAINERD_1, has_firewall=True, options=NO_DEADLINE)
     child = Host(containerd=_CONTAINERD_1, options=NO_DEADLINE)
