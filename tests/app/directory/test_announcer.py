@@ -4,8 +4,8 @@ Each node keeps a Bloom filter with a *key* for each blob or tag that it has, an
 filter. The node broadcasts new keys by gossip, in messages called *deltas*. A delta for each key would overload the
 gossip in a rollout, so the announcer looks at how many peers have the key too (its *holders*):
 
-  - With fewer than `ENOUGH_HOLDERS` (3), the key is *urgent*, and is sent at once.
-  - With more, it waits `BATCH_DELAY_S` (2 s) for other keys.
+  - With fewer than `ENOUGH_HOLDERS` (3), the key is *urgent*, and is sent at once, unless the gossip is busy.
+  - With that many or more, it waits `BATCH_DELAY_S` (2 s) for other keys.
   - From `SUPPRESS_HOLDERS` (16) on, it is *common*, and is sent only together with a *rare* key, which has fewer.
 
 A key that is never sent is not lost, since the nodes also compare their copies regularly.

@@ -181,9 +181,8 @@ def test_a_drop_that_frees_nothing_yet_causes_no_further_drops(node: KeepingNode
 
 def test_a_dropped_layer_is_reported_across_restarts_until_its_images_are_removed(node: KeepingNode) -> None:
     images = [node.pull(_layer(b"a"), top_layer) for top_layer in (b"1", b"2")]
-    _fill_disk_and_let_mirror_drop(
-        node, free_percent=20
-    )  # drops the shared layer, and keeps the two top layers of 1 byte
+    # This drops the shared layer, and keeps the two top layers of 1 byte.
+    _fill_disk_and_let_mirror_drop(node, free_percent=20)
 
     node.restart_mirror()
     assert node.retention.summary() == {"kept_bytes": 2, "dropped_layers": 1, "incomplete_images": 2}

@@ -180,9 +180,8 @@ def test_a_containerd_that_hangs_delays_only_the_first_request_of_a_pull(
     node.containerd.is_responding.clear()
     node.begin_pull()
     _request_all_layers(node)
-    assert node.containerd.calls == [
-        "read_links"
-    ]  # the requests for the layers have made no call, and so have not waited
+    # The requests for the layers have made no call, and so have not waited.
+    assert node.containerd.calls == ["read_links"]
 
     # The call that hung returns, and the links follow.
     node.containerd.is_responding.set()

@@ -4,8 +4,9 @@ In an outage, pods get their tags from other nodes, and so perhaps an old image.
 after a pull has failed, the mirror (Rykte on this node) *checks* the registry every 2 s, and only 10 s of failures in a
 row are an *outage*. If checks fail at 5, 7, 9, 11, 13 and 15 s, the outage begins at 15 s.
 
-A 5xx or a timeout is a failure, and any other response, even a 401, ends the row. A failure counts for the checked name
-and for the whole registry, but only for the pull secret that the check has used.
+A 5xx, a timeout, a failed connection and an expired certificate are failures. Any other response, even a 401, ends the
+row. A failure counts for the checked name and for the whole registry, but only for the pull secret that the check has
+used.
 
 All times are seconds after a failed pull. By default, a check is for `TAG`, has no secret (`ANONYMOUS`), and takes no
 time.

@@ -257,16 +257,13 @@ def test_invented_names_do_not_displace_the_pull_of_a_tag_with_a_holder(node: Wa
     assert TAG in node.upstream.checked
 
 
-def _is_watching_any_pull(watcher: PullWatcher) -> bool:
-    """A watcher with a pull asks for its next update soon, and an idle watcher never."""
-    next_update_in_s = watcher.update()
-    return next_update_in_s < ABANDONED_TIMEOUT_S
-
-
 def test_a_pull_whose_lease_is_left_behind_is_not_watched_for_ever(node: WatchingNode) -> None:
+    """A watcher with a pull asks for its next update soon, and an idle watcher never."""
     node.begin_pull_at_registry(has_holder=False)
-    assert _is_watching_any_pull(node.watcher)
+    next_update_in_s = node.watcher.update()
+    assert next_update_in_s < ABANDONED_TIMEOUT_S
 
     node.clock.now += ABANDONED_TIMEOUT_S + 1
 
-    assert not _is_watching_any_pull(node.watcher)
+    next_update_in_s = node.watcher.update()
+    assert next_update_in_s > ABANDONED_TIMEOUT_S
