@@ -1,6 +1,13 @@
-"""Runs a small cluster of whole nodes in this process, each with its own loopback address and its own images.
+"""Runs a small cluster of Rykte nodes in this process, each with its own loopback address and its own images.
 
-The nodes need no credential, and resolve tags without a registry. Their stores are folders in the OCI layout format.
+The nodes have no containerd. Each reads its images from a *layout*, a folder in the OCI image layout format, and a test
+sends the requests that containerd would send. The nodes find each other by *gossip*: a new node contacts one running
+node, its *seed*, and hears of all others from there.
+
+To keep the tests short, the nodes demand no credential, and resolve tags without a registry. For example:
+
+    with run_cluster(tmp_path, [IMAGE, EMPTY]) as (holder, empty):
+        empty.request("manifests/1.0")  # served from the holder's layout, once the two nodes have met
 """
 
 from collections.abc import Iterator
@@ -19,12 +26,14 @@ from tests.http_client import Answer, Client
 
 REGISTRY_PORT = 5000
 GOSSIP_PORT = 7946
-#: The small layer is verified before it is sent. The large one, of 5 MiB, is spliced from socket to socket.
+#: The small layer is verified before it is sent. The large one, of 5 MiB, is passed on while it arrives.
 IMAGE = build_image(layers=[b"small", bytes(range(256)) * 4096 * 5])
+#: In place of an image, for a node that has none.
+EMPTY = None
 
 
 class RunningNode:
-    """Starts a node, and opens its registry port."""
+    """Starts a `Node`, and opens its *registry port*, at which containerd and other nodes request images."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
@@ -45,6 +54,7 @@ class RunningNode:
 
     @property
     def gossip_name(self) -> str:
+        """The node's name in the gossip: `node-1` or the like, with a random suffix for each start."""
         return self.node.membership.local().name
 
     def request(self, path: str, *, method: str = "GET", user_agent: str = "test") -> Answer:
@@ -56,6 +66,7 @@ class RunningNode:
         return self.node.metrics.registry.get_sample_value(name, labels) or 0.0
 
     def state_of(self, other: "RunningNode") -> MemberState | None:
+        """Return whether this node takes `other` for alive, failed and so on, or None if `other` is unknown."""
         states = {member.name: member.state for member in self.node.membership.members()}
         return states.get(other.gossip_name)
 
@@ -89,7 +100,7 @@ def make_node(directory: Path, number: int, image: TestImage | None = None, *, s
 def run_cluster(
     directory: Path, images: list[TestImage | None], *, zones: tuple[str, ...] = ()
 ) -> Iterator[list[RunningNode]]:
-    """Run one node for each image, or an empty one for None. All others join the first node."""
+    """Run one node for each image, or an empty node for `EMPTY`. The first node is the seed of all others."""
     nodes: list[RunningNode] = []
     try:
         for index, image in enumerate(images):

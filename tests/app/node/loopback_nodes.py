@@ -1,6 +1,13 @@
-"""Starts whole nodes in this process, each on a loopback address of its own, and sends requests to them.
+"""Starts whole Rykte nodes in this process, each on a loopback address of its own, and sends requests to them.
 
-These nodes have no containerd. Their store is a *layout*: a folder with images in the OCI image layout format.
+These nodes have no containerd. They read images from a *layout*: a folder in the OCI image layout format. By default, a
+node is called `node`, has `IMAGE`, is alone, and is *open*, which means that it demands no credential. For example:
+
+    node = nodes.start({"layout_path": "{folder}/empty"})
+    assert registry_get(node, LAYER_PATH).status == 404
+
+A node has two HTTP ports. The *registry port* serves images to containerd and to other nodes (`registry_get`). The
+*metrics port* has the metrics, Kubernetes' probes and a JSON API for operators (`admin_get`, `api_document`).
 """
 
 import json
@@ -30,7 +37,7 @@ from tests.http_client import Answer, Client
 Options = Mapping[str, Any]
 
 IMAGE_NAME = "registry.example/team/app:1.0"
-#: The second layer is large enough to need an upload slot.
+#: A node limits how many large layers it sends to other nodes at once. With 5 MiB, the second layer counts as large.
 IMAGE = build_image(layers=[b"small", bytes(5 << 20)])
 TAG_PATH = "/v2/team/app/manifests/1.0?ns=registry.example"
 MANIFEST_PATH = f"/v2/team/app/manifests/{IMAGE.digest}?ns=registry.example"

@@ -1,4 +1,8 @@
-"""Runs whole nodes in the simulation (`lab/simulation/pulls`), for tests that need a containerd or a registry."""
+"""Runs whole Rykte nodes in the simulation, for tests that need a containerd or a registry.
+
+The simulation (`lab/simulation/pulls`) runs the real node against models of containerd, the registry and the network,
+in virtual time. A test describes hosts, images and pulls in a `Scenario`, and gets what has happened as an `Outcome`.
+"""
 
 from collections.abc import Callable
 

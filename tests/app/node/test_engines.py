@@ -1,4 +1,11 @@
-"""Creating the engine by which a node gossips, and the *gossip tags* that tell the others how to use its mirror."""
+"""How a node creates its gossip engine, and what it tells the other nodes about itself.
+
+Nodes learn of each other by gossip, in the protocol of HashiCorp's Serf. The *engine* is the part that speaks it. It is
+either built in, or it hands the work to a *Serf agent*, a separate program that the operator runs on the node.
+
+Each member of the gossip publishes a few *tags*, which are key-value pairs and have nothing to do with image tags. For
+example, `node=node-1, http=5001` says that the Kubernetes node `node-1` serves images on port 5001.
+"""
 
 import re
 from random import Random
@@ -26,7 +33,8 @@ NODE_OPTIONS = {
     "registry_addr": ":5001",
     "gossip_addr": ":7000",
 }
-#: The gossip tags of a node with the default options.
+#: The tags of a node with the default options: its name, the protocol's version, its registry port, an ID and a time of
+#: this start, and `herd`, which says that the node shares its running downloads.
 USUAL_TAGS = {"node", "v", "http", "start", "since", "herd"}
 
 
@@ -44,6 +52,7 @@ def _create_engine(name: str, *, host: str, **options: str) -> Engine:
 
 
 def test_the_option_offers_exactly_the_known_engines() -> None:
+    """The error for an unknown value lists the valid ones, and that list must match `ENGINES`."""
     with pytest.raises(ValueError, match=f": write {' or '.join(ENGINES)}$"):
         OPTIONS["--engine"].parse("other")
 
@@ -56,7 +65,7 @@ def test_a_new_engine_is_not_running_and_can_be_stopped(name: str) -> None:
     engine.stop()
 
 
-def test_the_error_about_a_missing_serf_agent_has_its_address() -> None:
+def test_the_error_about_a_missing_serf_agent_names_the_address() -> None:
     host = fresh_host()
     engine = _create_engine("serf", host=host, serf_rpc_addr=f"{host}:7373", zone="z")
 
@@ -65,13 +74,14 @@ def test_the_error_about_a_missing_serf_agent_has_its_address() -> None:
     engine.stop()
 
 
-def test_the_serf_engine_replaces_ryktes_tags_at_the_agent_and_keeps_the_operators() -> None:
+def test_starting_at_a_serf_agent_replaces_only_ryktes_own_tags() -> None:
+    """The agent outlives Rykte, so it may still have tags of an earlier start, beside those of the operator."""
     agents = FakeAgents()
     host = fresh_host()
     agent = agents.agent("agent", host)
     agent.tags = {"zone": "of an earlier start", "role": "operator's"}
     agent.miss(agent.row())  # puts these tags into the agent's list of members, without an event
-    engine = _create_engine("serf", host=host, serf_rpc_addr=f"{host}:7373", zone="")
+    engine = _create_engine("serf", host=host, serf_rpc_addr=f"{host}:7373", zone="")  # so `zone` must vanish
 
     engine.start(Recorder())
 
@@ -81,7 +91,7 @@ def test_the_serf_engine_replaces_ryktes_tags_at_the_agent_and_keeps_the_operato
     agents.stop()
 
 
-def test_a_notice_of_the_engine_is_logged_with_its_level_and_fields() -> None:
+def test_a_notice_of_the_engine_becomes_a_log_line() -> None:
     with capture_logs() as lines:
         log_notice(Notice("warning", "queue full", (("dropped", 3),)))
     assert lines == [{"event": "gossip: queue full", "log_level": "warning", "dropped": 3}]
@@ -91,6 +101,7 @@ def test_a_notice_of_the_engine_is_logged_with_its_level_and_fields() -> None:
 
 
 def test_each_start_has_a_new_gossip_name_but_the_same_node_name() -> None:
+    """The others remember an ended member for a while, and must not confuse the restarted node with that member."""
     rng = Random(1)
     config = _config()
 

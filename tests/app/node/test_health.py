@@ -1,4 +1,11 @@
-"""When a new node gets ready. It has real directories on a fake membership, and needs no socket."""
+"""When a new node reports to Kubernetes that it is ready.
+
+Each node summarizes its content in a Bloom *filter*, and sends that to the other nodes, its *peers*. A node's
+*directory* collects these filters, and so knows whom to ask for a layer. A new node that has no filters yet would send
+all its pulls to the registry, so it must not be ready before they have arrived.
+
+The fixture `node` has real directories on a fake list of members, and needs no socket.
+"""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -18,7 +25,7 @@ from lab.fakes.clock import FakeClock
 from lab.fakes.membership import FakeCluster
 from lab.fakes.store import FakeStore
 
-#: The tags of a member that runs a mirror, and so has a filter.
+#: What a member publishes if it runs Rykte: a version and a port. Only such members are asked for a filter.
 _MIRROR_TAGS = {"v": "1", "http": "5000"}
 #: Only a failing test waits this long.
 _TIMEOUT_S = 30

@@ -1,10 +1,17 @@
 """Each option of `rykte serve` changes what a whole node does.
 
-The tests of a component pass values to it directly, so they can't show that `Node` hands an option on to it. Here each
-option has an `Effect`: an *observer*, which runs a node and returns one fact about it, and that fact without and with
-the option. Most observers use a node on loopback, and those that need a containerd use the simulation.
+The tests of a component pass values to it directly, so they still pass if `Node` forgets to hand an option on. This
+file closes that gap. Each option has an `Effect` in one of the tables below, for example:
 
-`LoopbackNodes` explains the default options, and placeholders such as `{host}`.
+    "--default-registry": Effect("registry.example", status_if_request_names_no_registry, before=404, after=200)
+
+The function is an *observer*: it runs a node, and returns one fact about it. This row says that the fact is 404 without
+the option, and 200 with `--default-registry registry.example`. The three tests at the end check all rows.
+
+Most observers use a node on loopback, at the address `{host}`. By default it is called `node`, is alone, demands no
+credential (`--open`), and has `registry.example/team/app:1.0` in the folder `{folder}/full`. A second node, a *peer*,
+can run at `{other_host}`. `{folder}` also has the key files `key` and `other-key`, and `empty`, which has no image.
+Observers that need a containerd or a registry use the simulation instead.
 """
 
 import logging
@@ -168,6 +175,7 @@ def accepts_token(nodes: LoopbackNodes, options: Options) -> bool:
 
 
 def resolves_tag_for_peer(nodes: LoopbackNodes, options: Options) -> bool:
+    """The header `FORWARDED_BY` marks a request as that of another node."""
     return registry_get(nodes.start(options), TAG_PATH, f"{FORWARDED_BY}: peer").status == 200
 
 
@@ -176,7 +184,7 @@ def status_if_request_names_no_registry(nodes: LoopbackNodes, options: Options) 
 
 
 def status_of_second_download(nodes: LoopbackNodes, options: Options) -> int:
-    """Return what a peer gets while another peer has not read its large layer yet."""
+    """Return the status that a peer gets while another peer's download still runs. A busy node responds with 503."""
     node = nodes.start(options)
     with Client(node.registry_addr) as first_peer:
         first_peer.send(f"GET {LARGE_LAYER_PATH} HTTP/1.1", "Host: test", f"{FORWARDED_BY}: first")
@@ -203,6 +211,7 @@ SERVING_EFFECTS = {
         ["other.example"], served_parts, before=WHOLE_IMAGE, after=[], base_options=RESOLVES_TAGS
     ),
     "--registry-filter": Effect(["/team/"], served_parts, before=WHOLE_IMAGE, after=[], base_options=RESOLVES_TAGS),
+    # A strict registry must approve each pull, so nodes leave its tags and manifests to it.
     "--strict-registry": Effect(
         ["registry.example"], served_parts, before=WHOLE_IMAGE, after=["layer"], base_options=RESOLVES_TAGS
     ),
@@ -217,7 +226,10 @@ LOCKED_AGENT_ADDRESS = f"{{other_host}}:{RPC_PORT}"
 
 
 def serf_agent_used(nodes: LoopbackNodes, options: Options) -> str:
-    """Return `open`, `locked` (the agent that demands a key), `none`, or `refused` if the node can't start."""
+    """Return through which Serf agent, a separate program for the gossip, the node has joined.
+
+    That is `open`, `locked` (the agent that demands a key), `none`, or `refused` if the node can't start.
+    """
     nodes.serf_agents.agent("open", nodes.host)
     nodes.serf_agents.agent("locked", nodes.other_host, auth_key=(nodes.folder / "key").read_text())
     try:
@@ -242,6 +254,7 @@ def peers_when_ready(nodes: LoopbackNodes, options: Options) -> list[str]:
 
 
 def leases_written(nodes: LoopbackNodes, options: Options) -> list[str]:
+    """Return the names of the Kubernetes Leases in which the node has published its address for new nodes."""
     api_server = nodes.pretend_to_be_in_pod()
     nodes.start(options)
     paths = strict_wait_until("the node has written a Lease", lambda: list(api_server.objects))
@@ -315,11 +328,13 @@ def missing_sockets(nodes: LoopbackNodes, options: Options) -> list[str]:
 
 
 def doctor_tries_second_docker_socket(nodes: LoopbackNodes, options: Options) -> bool:
+    """The *doctor* is the node's check of its own set-up. Its report names a socket that it could not reach."""
     node = _start_in_background(nodes, options)
     return "second.sock (--docker-socket)" in str(api_document(node, "doctor"))
 
 
 def needs_routes_file_to_be_ready(nodes: LoopbackNodes, options: Options) -> bool:
+    """`routes.json` in the exchange directory shows that containerd's hosts.toml files have been written."""
     routes_file = nodes.folder / "routes.json"
     routes_file.touch()
     node = nodes.start(options)
@@ -386,6 +401,7 @@ def copies_from_registry(simulate: Simulate, options: Options) -> int:
 
 
 def leaves_slow_peer_for_registry(simulate: Simulate, options: Options) -> bool:
+    """Return whether the second node turns to the registry, when its peer would need 20 s to send the image."""
     slow_sender = Host(options=options, link=MB / 2, receives=125 * MB)
     pulls = [Pull(host=0, image="app"), Pull(host=1, image="app", at_s=3)]
     outcome = simulate(Scenario([slow_sender, Host(options=options)], [Image("app", layers=[10 * MB])], pulls))
@@ -413,10 +429,14 @@ SIMULATED_EFFECTS = {
     "--containerd-content-path": Effect("/other/path", store_reports("files_problem"), before=False, after=True),
     "--containerd-config": Effect("/other/path", doctor_names_other_path, before=False, after=True),
     "--certs-dir": Effect("/other/path", doctor_names_other_path, before=False, after=True),
+    # This containerd discards unpacked layers. The node keeps them for its peers, unless the disk is too full.
     "--keep-layers": Effect("false", store_reports("kept_bytes"), before=True, after=False, base_options=ANY_DISK),
     "--min-free-disk": Effect("100", store_reports("dropped_layers"), before=False, after=True, base_options=ANY_DISK),
+    # Normally the cluster resolves a tag only in a proven outage. A 429 is none, and one behind a login can be proved
+    # only with the pod's pull secret.
     "--stale-tags": Effect(".", resolves_tag_at_rate_limit, before=False, after=True),
     "--check-with-secret": Effect("false", resolves_tag_behind_login, before=True, after=False),
+    # In a *herd*, one node downloads a new layer from the registry, and the others copy from that node.
     "--herd": Effect("false", copies_from_registry, before=1, after=2),
     "--max-slowdown": Effect("off", leaves_slow_peer_for_registry, before=True, after=False),
 }
@@ -434,7 +454,9 @@ def test_each_option_has_an_effect(flag: str) -> None:
 
 
 @pytest.mark.parametrize("flag", EFFECTS)
-def test_without_the_option_a_node_behaves_as_before(nodes: LoopbackNodes, simulate: Simulate, flag: str) -> None:
+def test_without_the_option_the_observer_sees_the_value_before(
+    nodes: LoopbackNodes, simulate: Simulate, flag: str
+) -> None:
     effect = EFFECTS[flag]
     runner = simulate if flag in SIMULATED_EFFECTS else nodes
 
@@ -442,7 +464,7 @@ def test_without_the_option_a_node_behaves_as_before(nodes: LoopbackNodes, simul
 
 
 @pytest.mark.parametrize("flag", EFFECTS)
-def test_the_option_changes_what_a_node_does(nodes: LoopbackNodes, simulate: Simulate, flag: str) -> None:
+def test_with_the_option_the_observer_sees_the_value_after(nodes: LoopbackNodes, simulate: Simulate, flag: str) -> None:
     effect = EFFECTS[flag]
     runner = simulate if flag in SIMULATED_EFFECTS else nodes
 

@@ -1,8 +1,17 @@
-"""The tracker makes a node advertise exactly the content that it can serve.
+"""The tracker makes a node advertise exactly the content that the node can serve.
 
-It watches the store, and tells the directory a *fingerprint* (a 64-bit number) for each blob's digest, for each tag,
-and for each *pair* of a tag and its digest. The operator's rules (`Admission`) can exclude repositories. containerd
-shows a blob's repositories by the names of the images that contain it, and by the blob's *labels*.
+Other nodes ask this node for a layer only if it has *advertised* the layer. So the tracker watches containerd's store,
+and reports each change to the *directory*, which publishes the content in a Bloom filter. Content is known there by a
+*fingerprint*, a 64-bit number. If `nginx:1.27` is pulled, the tracker *announces* one fingerprint for each blob, one
+for the tag, and one for the *pair* of the tag and its digest. When content goes, the tracker *withdraws* its
+fingerprint. For a pair, it uses the cheaper `revoke`.
+
+The operator can exclude repositories from sharing, by rules called `Admission`. A blob does not say to which repository
+it belongs. The tracker learns that from the names of the images that contain the blob, or from the *labels* in which
+containerd notes where it has pulled the blob from.
+
+`TrackedNode()` starts with an empty store, and admits everything. In its store, `put_blob` adds one blob, `put_name`
+adds only an image's name, and `put_image` adds the name and all blobs.
 """
 
 import re
@@ -79,7 +88,7 @@ def blob_fingerprints(image: TestImage) -> set[int]:
     return {digest.fingerprint for digest in image.blobs}
 
 
-# -- blobs and tags --
+# -- a blob is advertised while it is stored, and a tag while its manifest is stored --
 
 
 def test_existing_content_is_advertised_and_counted_at_the_start() -> None:
@@ -91,10 +100,10 @@ def test_existing_content_is_advertised_and_counted_at_the_start() -> None:
 
     assert node.advertised == blob_fingerprints(image) | {tag_fingerprint(NAME)}
     assert node.read_gauge("advertised_images") == 1
-    assert node.read_gauge("advertised_keys") == len(image.blobs) + 1
+    assert node.read_gauge("advertised_keys") == len(image.blobs) + 1  # with the tag
 
 
-def test_a_blob_is_advertised_while_it_is_present() -> None:
+def test_only_a_stored_blob_is_advertised() -> None:
     node = TrackedNode()
 
     digest = node.store.put_blob(b"content")
@@ -106,7 +115,7 @@ def test_a_blob_is_advertised_while_it_is_present() -> None:
     assert node.read_gauge("advertised_keys") == 0
 
 
-def test_a_tag_is_advertised_with_its_present_digest() -> None:
+def test_a_tag_is_paired_only_with_its_latest_digest() -> None:
     """When a tag moves, the pair with its old digest is revoked, although the node keeps that image."""
     node = TrackedNode()
     for image in build_image([b"old"]), build_image([b"new"]):
@@ -172,7 +181,7 @@ def test_a_tag_that_moves_to_a_present_manifest_stays_advertised() -> None:
     assert node.read_gauge("advertised_images") == 1
 
 
-def test_a_tag_that_moves_to_a_missing_manifest_is_withdrawn_until_that_arrives() -> None:
+def test_a_moved_tag_is_withdrawn_until_the_new_manifest_arrives() -> None:
     node = TrackedNode()
     old = build_image(layers=[b"old"])
     new = build_image(layers=[b"new"])
@@ -187,6 +196,7 @@ def test_a_tag_that_moves_to_a_missing_manifest_is_withdrawn_until_that_arrives(
 
 
 def test_two_spellings_of_a_tag_are_advertised_until_both_are_removed() -> None:
+    """Host names ignore case, so both names have the same fingerprint."""
     node = TrackedNode()
     image = build_image()
     node.store.put_blob(image.manifest.content)
@@ -201,6 +211,7 @@ def test_two_spellings_of_a_tag_are_advertised_until_both_are_removed() -> None:
 
 
 def test_repeated_reports_change_nothing() -> None:
+    """`RecordingDirectory` raises an error if a fingerprint is announced or withdrawn twice."""
     node = TrackedNode()
     image = build_image()
     node.store.put_blob(image.manifest.content)
@@ -216,11 +227,17 @@ def test_repeated_reports_change_nothing() -> None:
 
 
 MANIFESTS = [build_image([b"one"]).manifest, build_image([b"two"]).manifest, TestBlob(b"no manifest", OCI_MANIFEST)]
-#: A change of the store has a name, a manifest, or both. See `apply_change`.
-STORE_CHANGES = st.tuples(st.sampled_from(["", NAME, "quay.io/app:1"]), st.sampled_from([*MANIFESTS, None]))
+NO_NAME = ""
+NO_MANIFEST = None
+#: A change of the store is a pair of a name and a manifest, either of which may be missing.
+STORE_CHANGES = st.tuples(st.sampled_from([NO_NAME, NAME, "quay.io/app:1"]), st.sampled_from([*MANIFESTS, NO_MANIFEST]))
 
 
 def apply_change(store: FakeStore, name: str, manifest: TestBlob | None) -> None:
+    """A name alone is removed.
+
+    A name with a manifest is pointed to it. A manifest alone is added, or removed if stored.
+    """
     if manifest is None:
         store.drop_image(name)
     elif name:
@@ -232,7 +249,7 @@ def apply_change(store: FakeStore, name: str, manifest: TestBlob | None) -> None
 
 
 @given(st.lists(STORE_CHANGES, max_size=20))
-def test_after_each_change_exactly_the_stores_blobs_and_tags_are_advertised(
+def test_the_advertised_content_equals_the_store_after_any_changes(
     changes: list[tuple[str, TestBlob | None]],
 ) -> None:
     node = TrackedNode()
@@ -245,10 +262,10 @@ def test_after_each_change_exactly_the_stores_blobs_and_tags_are_advertised(
         assert node.advertised == tags | blobs
 
 
-# -- the operator's rules --
+# -- the operator's rules: a blob is advertised only if a name or a label shows an admitted repository --
 
 
-def test_with_a_filter_blobs_are_advertised_once_an_admitted_image_has_them() -> None:
+def test_blobs_are_advertised_once_an_admitted_image_contains_them() -> None:
     node = TrackedNode(ONLY_LIBRARY)
     image = build_image()
     for blob in image.blobs.values():
@@ -279,19 +296,20 @@ def test_blobs_are_withdrawn_when_only_excluded_images_have_them() -> None:
     assert node.advertised == set()
 
 
-def test_a_blob_without_an_image_is_advertised_if_its_label_names_an_admitted_repository() -> None:
+def test_a_label_of_an_admitted_repository_admits_a_blob() -> None:
+    """During a pull, the image has no name yet, so the label is all that shows the repository."""
     node = TrackedNode(ONLY_LIBRARY)
     digest = node.store.put_blob(b"layer")
     assert node.advertised == set()
 
-    node.store.put_blob(b"layer", [("docker.io", "library/nginx")])
+    node.store.put_blob(b"layer", sources=[("docker.io", "library/nginx")])
     assert node.advertised == {digest.fingerprint}
 
 
 def test_a_label_without_the_port_admits_a_digest() -> None:
     """containerd's labels lack the registry's port, so they also match a `--mirrored-registry` that has one."""
-    node = TrackedNode(make_admission(frozenset({"reg.test:5000"})))
-    digest = node.store.put_blob(b"layer", [("reg.test", "app")])
+    node = TrackedNode(make_admission(registries=frozenset({"reg.test:5000"})))
+    digest = node.store.put_blob(b"layer", sources=[("reg.test", "app")])
 
     assert node.advertised == {digest.fingerprint}
 
@@ -303,16 +321,21 @@ def test_a_label_without_the_port_admits_a_digest() -> None:
         pytest.param(make_admission(registries={"reg.test", "reg.test:6000"}), id="other ports are mirrored"),
     ],
 )
-def test_a_label_without_the_port_does_not_admit_an_image_that_is_excluded_by_its_port(admission: Admission) -> None:
+def test_a_label_does_not_admit_an_image_excluded_by_its_port(admission: Admission) -> None:
+    """The label `reg.test/app` looks admitted, but the image's name shows that it stands for `reg.test:5000/app`."""
     node = TrackedNode(admission)
     image = build_image()
     node.store.put_image("reg.test:5000/app:1", image)
     for blob in image.blobs.values():
-        node.store.put_blob(blob.content, [("reg.test", "app")])
+        node.store.put_blob(blob.content, sources=[("reg.test", "app")])
     assert node.advertised == set()
 
-    node.store.put_blob(image.manifest.content, [("reg.test", "another")])
+    # No image's name contradicts the label of another repository, so that label counts.
+    node.store.put_blob(image.manifest.content, sources=[("reg.test", "another")])
     assert node.advertised == {image.digest.fingerprint}
+
+
+# -- a *strict* registry must approve each pull, so nodes share its layers and configs, but no manifests or tags --
 
 
 class StoreThatNamesDuringStat(FakeStore):
@@ -331,7 +354,8 @@ class StoreThatNamesDuringStat(FakeStore):
         return found
 
 
-def test_a_manifest_that_gets_a_public_name_while_the_tracker_examines_it_is_advertised() -> None:
+def test_a_manifest_that_is_named_during_its_examination_is_advertised() -> None:
+    """A manifest without a name may be strict, so it is held back. A name that arrives just then must not be missed."""
     image = build_image()
     node = TrackedNode(make_admission(strict=("docker.io/library/",)), StoreThatNamesDuringStat(image))
 
@@ -341,10 +365,12 @@ def test_a_manifest_that_gets_a_public_name_while_the_tracker_examines_it_is_adv
 
 
 def test_strict_manifests_and_tags_are_not_advertised() -> None:
-    """A strict registry must approve each pull, so only layers are shared. A manifest without a name may be strict."""
+    """Only `docker.io/library/` is strict here."""
     node = TrackedNode(make_admission(strict=("docker.io/library/",)))
     image = build_image([b"secret"])
     public = build_image([b"public"])
+
+    # Without names, either manifest may be strict.
     for blob in (*image.blobs.values(), *public.blobs.values()):
         node.store.put_blob(blob.content)
     layers_and_configs = {
@@ -352,6 +378,7 @@ def test_strict_manifests_and_tags_are_not_advertised() -> None:
     }
     assert node.advertised == layers_and_configs
 
+    # The names show which of the two is public.
     node.store.put_name(NAME, image.target)
     node.store.put_name("quay.io/app:1", public.target)
     assert node.advertised == layers_and_configs | {public.digest.fingerprint, tag_fingerprint("quay.io/app:1")}

@@ -3,6 +3,14 @@
 Each component has tests of its own, which still pass if `app/node/node.py` forgets to start it, or to give it another
 component. So each test here shows one behaviour that needs such a connection. If only this file fails, look at the
 arguments and signals in node.py. The connections that need a containerd are in test_wiring_in_simulation.py.
+
+`nodes.start({})` starts a node called `node`, which has `registry.example/team/app:1.0` and demands no credential. The
+dictionary has further options of `rykte serve`. In them, `{other_host}` is the address for a second node, and
+`{folder}` has the key files `key` and `other-key`. `nodes.build` creates a node without starting it.
+
+Other nodes are *peers*, and a node that has some content is its *holder*. A node *advertises* its digests and tags, its
+*keys* in the metrics, so that peers know whom to ask. It leaves a tag to the registry, unless an option calls the tag
+*immutable*. The *doctor* is a node's check of its own set-up, and each fault in its report is a *finding*.
 """
 
 import json
@@ -52,6 +60,7 @@ NEEDS_KEY = {"open": "false", "key_file": "{folder}/key"}
 NO_CONTAINERD = {"store": "containerd", "layout_path": None, "containerd_socket": "{folder}/none.sock"}
 #: A strict registry must approve each pull, so nodes share its layers and configs, but not its manifests and tags.
 STRICT = {"strict_registry": ["registry.example"]}
+#: A node gives its doctor's report only to clients that mark their request as a peer does.
 DOCTOR_HEADER = f"{FORWARDED_BY}: doctor"
 
 
@@ -92,7 +101,7 @@ def wait_for_finding(node: Node, name: str) -> None:
 
 
 def test_each_component_is_started_and_stopped(nodes: LoopbackNodes) -> None:
-    """This includes the components that are idle in all other tests."""
+    """A profiler sees each call of `start` and `stop`, also those of components that are idle in all other tests."""
     node = nodes.build(NO_CONTAINERD)
     seen_calls = set()
 
@@ -126,7 +135,7 @@ def test_a_leaving_node_releases_the_lease(nodes: LoopbackNodes) -> None:
     assert not api_server.objects[lease_path]["spec"].get("holderIdentity")
 
 
-# -- what is served --
+# -- what is served: the operator's rules reach each component that could give content away --
 
 
 @pytest.mark.parametrize(
@@ -135,6 +144,7 @@ def test_a_leaving_node_releases_the_lease(nodes: LoopbackNodes) -> None:
 def test_an_excluded_layer_is_not_served_under_an_admitted_name(
     nodes: LoopbackNodes, pattern: str, status: int
 ) -> None:
+    """The layer belongs to `team/app`. A client must not get around the filter by asking for it as `public/app`."""
     node = nodes.start({"registry_filter": [pattern]})
 
     response = registry_get(node, LAYER_PATH.replace("team/app", "public/app"))
@@ -142,7 +152,8 @@ def test_an_excluded_layer_is_not_served_under_an_admitted_name(
     assert response.status == status
 
 
-def test_the_pull_of_an_excluded_image_is_marked_without_containerd_too(nodes: LoopbackNodes) -> None:
+def test_the_pull_of_an_excluded_image_is_marked_as_excluded(nodes: LoopbackNodes) -> None:
+    """The mark keeps the pull out of the reports that peers get."""
     node = nodes.start({"registry_filter": ["/team/"]})
 
     assert registry_get(node, MANIFEST_PATH).status == 404
@@ -176,9 +187,7 @@ def test_a_strict_manifest_is_not_served_as_a_blob(nodes: LoopbackNodes) -> None
     ("platform", "status"),
     [pytest.param(own_platform(), 200, id="own platform"), pytest.param("plan9/mips", 404, id="other platform")],
 )
-def test_an_immutable_tag_is_resolved_only_if_its_index_has_this_platform(
-    nodes: LoopbackNodes, platform: str, status: int
-) -> None:
+def test_an_immutable_tag_is_resolved_only_with_this_platform(nodes: LoopbackNodes, platform: str, status: int) -> None:
     """If the peers' index lacks the platform, the tag is left to the registry, which may have the platform by now."""
     write_layout(nodes.folder / "index", {IMAGE_NAME: build_index({platform: IMAGE})})
     _, node = start_holder_and_empty_node(
@@ -190,7 +199,7 @@ def test_an_immutable_tag_is_resolved_only_if_its_index_has_this_platform(
     assert registry_get(node, TAG_PATH).status == status
 
 
-# -- keys --
+# -- the cluster's secret key, from which containerd's token and the peers' signatures are derived --
 
 
 def test_nodes_with_a_key_serve_each_other_and_refuse_strangers(nodes: LoopbackNodes) -> None:
@@ -204,7 +213,10 @@ def test_nodes_with_a_key_serve_each_other_and_refuse_strangers(nodes: LoopbackN
 
 
 def test_the_server_can_check_a_credential_and_count_a_refusal(nodes: LoopbackNodes) -> None:
-    """The server refuses some connections by itself, before they reach the node's app."""
+    """The HTTP server refuses some connections by itself.
+
+    It then calls `admits` and `record_refusal`, as this test does.
+    """
     node = nodes.start(NEEDS_KEY)
     environ = {"QUERY_STRING": "", "PATH_INFO": "/v2/"}
     assert node.admits(environ | {"HTTP_AUTHORIZATION": TOKEN})
@@ -235,10 +247,14 @@ def test_a_member_without_the_key_gets_no_request(nodes: LoopbackNodes) -> None:
     with pytest.raises(PeerError):
         node.peers.head(stranger.membership.local(), LAYER_PATH, {}, TIMEOUT_S)
 
-    assert sum_series(stranger.metrics.mirror_requests) == 0
+    assert sum_series(stranger.metrics.mirror_requests) == 0  # the stranger would count any request for content
 
 
 def test_behind_nat_a_request_must_be_signed_for_the_advertised_address(nodes: LoopbackNodes) -> None:
+    """A signature covers the address that the peer has called.
+
+    Behind NAT, that is not the one at which the node listens.
+    """
     node = nodes.start(NEEDS_KEY | {"advertise_addr": "{other_host}"})
     access = Access([http_key(KEYS[0].text().encode())], time.time)
 
@@ -252,7 +268,7 @@ def test_behind_nat_a_request_must_be_signed_for_the_advertised_address(nodes: L
     assert status_if_signed_for("192.0.2.1:5000") == 401
 
 
-# -- messages of peers --
+# -- messages of peers: POST requests to the registry port, with a path prefix for each service --
 
 
 @pytest.mark.parametrize("prefix", [DIRECTORY_PREFIX, REJECTIONS_PREFIX, RATES_PREFIX, REPORTS_PREFIX, HISTORY_PREFIX])
@@ -268,9 +284,10 @@ def test_each_service_for_peers_gets_its_messages(nodes: LoopbackNodes, prefix: 
     assert status_of_empty_message("/_rykte/v1/nothing/nothing") != 400
 
 
-def test_a_holder_verifies_a_blob_again_if_a_peer_has_got_wrong_bytes(nodes: LoopbackNodes) -> None:
+def test_a_holder_verifies_a_blob_again_after_a_peers_complaint(nodes: LoopbackNodes) -> None:
+    """A holder remembers that a blob was intact. After wrong bytes, a peer sends `rehash` to make it look again."""
     holder, peer = start_holder_and_empty_node(nodes, holder={}, empty={})
-    assert registry_get(holder, LAYER_PATH).status == 200
+    assert registry_get(holder, LAYER_PATH).status == 200  # verifies the layer for the first time
     digest = str(IMAGE.layers[0].digest)
 
     with capture_logs() as lines:
@@ -281,10 +298,10 @@ def test_a_holder_verifies_a_blob_again_if_a_peer_has_got_wrong_bytes(nodes: Loo
     assert line["peer"] == "127.0.0.1"  # the source address that the kernel has chosen
 
 
-# -- what operators see --
+# -- what operators see: the metrics, the API and the doctor get their facts from the other components --
 
 
-def test_the_metrics_have_the_nodes_name_and_count_a_damaged_blob(nodes: LoopbackNodes) -> None:
+def test_the_components_report_to_the_nodes_metrics(nodes: LoopbackNodes) -> None:
     damage_first_layer(nodes)
 
     node = nodes.start({"zone": "a"})
@@ -321,12 +338,13 @@ def test_configured_registries_have_time_series_before_the_start(nodes: Loopback
     assert 'registry="registry.example"' in admin_get(node, "/metrics").text
 
 
-def test_a_failed_readiness_probe_has_the_doctors_findings_that_can_cause_it(nodes: LoopbackNodes) -> None:
+def test_a_failed_readiness_probe_shows_the_doctors_findings(nodes: LoopbackNodes) -> None:
+    # This peer gossips, but its HTTP ports stay closed.
     nodes.build({"node_name": "without-port"}, host=nodes.other_host).start()
     node = nodes.start({"bootstrap": "static", "bootstrap_peers": "{other_host}"})
     wait_for_finding(node, "peer-registry-unreachable")
 
-    node.leave()
+    node.leave()  # makes the probe fail
 
     assert "peer-registry-unreachable" in admin_get(node, "/readyz").text
 
@@ -346,7 +364,8 @@ def test_the_registry_port_names_its_node_and_counts_its_requests(nodes: Loopbac
     assert "flask_http_request_total{" in admin_get(node, "/metrics").text
 
 
-def test_the_registry_port_repeats_a_recent_diagnosis_but_the_api_makes_a_new_one(nodes: LoopbackNodes) -> None:
+def test_only_the_registry_port_repeats_a_recent_diagnosis(nodes: LoopbackNodes) -> None:
+    """A diagnosis is costly, so peers get a cached one. An operator who asks the API gets a new one."""
     node = nodes.start({})
     registry_get(node, DOCTOR_PATH, DOCTOR_HEADER)
     damage_first_layer(nodes)
@@ -360,7 +379,7 @@ def test_the_registry_port_repeats_a_recent_diagnosis_but_the_api_makes_a_new_on
     assert "blobs-damaged" in str(api_document(node, "doctor"))
 
 
-def test_an_explanation_says_that_the_cluster_resolves_an_immutable_tag(nodes: LoopbackNodes) -> None:
+def test_explain_says_that_the_cluster_resolves_an_immutable_tag(nodes: LoopbackNodes) -> None:
     node = nodes.start({"immutable_tags": "."})
 
     strict_wait_until_equal(
@@ -368,7 +387,8 @@ def test_an_explanation_says_that_the_cluster_resolves_an_immutable_tag(nodes: L
     )
 
 
-def test_an_explanation_names_a_missing_hosts_toml_and_later_the_doctors_findings(nodes: LoopbackNodes) -> None:
+def test_explain_names_what_keeps_containerd_from_the_mirror(nodes: LoopbackNodes) -> None:
+    """`explain` predicts a pull. It sees a missing hosts.toml by itself, and gets other obstacles from the doctor."""
     (nodes.folder / "certs.d").mkdir()
     (nodes.folder / "config.toml").write_text("version = 2")
     node = nodes.start(NO_CONTAINERD | {"certs_dir": "{folder}/certs.d", "containerd_config": "{folder}/config.toml"})

@@ -1,14 +1,22 @@
-"""`Node` connects its components to each other. These tests use whole nodes with a simulated containerd.
+"""`Node` connects its components to each other. These tests use whole nodes with a simulated containerd and registry.
 
-As in test_wiring.py, each test shows a behaviour that is lost if `app/node/node.py` forgets an argument or a signal.
+A component's own tests still pass if `app/node/node.py` forgets to give it an argument or a signal. Each test here
+shows a behaviour that would then be lost, so if only this file fails, look there.
 
-A `Scenario` lists hosts, images, pulls and faults, with times in virtual seconds. The node on host 0 is called `n0`,
-and so on. At each time in `looks_s`, an operator queries all nodes, and the outcome has the responses:
+Each host has a containerd and a Rykte node, its *mirror*, which is called `n0` on host 0, and so on. A mirror gets
+layers from the other mirrors, its *peers*; one that has a layer is a *holder*. If several hosts pull a new layer at
+once, only the *root* downloads it from the registry, and its *children* copy it. If a pull makes no progress, the
+mirror *checks* the registry with a request of its own. A mirror's *doctor* reports faults of its set-up.
 
-- `outcome.inspected[time, node]` has the node's `status`, its `metrics` and the report of its `doctor`.
-- `outcome.seen[time, node]` has the cluster's pulls, as that node lists them.
+A `Scenario` lists hosts, images, pulls and faults, with times in virtual seconds. Speeds are in bytes per second:
+`link` is a host's (125 MB by default), and `uplink` is the registry's. Pulls are by digest, unless they are `by_tag`. A
+`Fault` can stop a mirror in order (`RESTART`), kill it (`CRASH`), cut its host off from the registry (`BLOCK`), make it
+send wrong bytes (`LIE`), or delete its host's images (`REMOVE`).
 
-If several nodes pull a new layer at once, only the *root* downloads it from the registry, and its *children* copy it.
+At each time in `looks_s`, an operator queries all mirrors, and the outcome has the responses:
+
+- `outcome.inspected[time, node]` has the mirror's `status`, its `metrics` and the report of its `doctor`.
+- `outcome.seen[time, node]` has the cluster's pulls, as that mirror lists them.
 """
 
 from collections.abc import Mapping
@@ -22,7 +30,6 @@ from app.transfer.uploads import MIN_UPLOADS_WHEN_BUSY
 from lab.simulation.pulls import registry
 from lab.simulation.pulls.scenario import (
     MB,
-    NEW,
     NO_DEADLINE,
     Fault,
     Host,
@@ -33,6 +40,7 @@ from lab.simulation.pulls.scenario import (
     RegistryFault,
     Scenario,
 )
+from lab.simulation.pulls.scenario import NEW as CONTAINERD_2
 from tests.app.node.simulated_nodes import ANY_DISK, SMALL_IMAGE, SMALL_LAYER_BYTES, Simulate
 
 
@@ -52,24 +60,32 @@ def log_times(outcome: Outcome, node: str, text: str) -> list[float]:
     return [float(at_s) for at_s, name, _ in lines if name == node]
 
 
-# -- what operators see --
+def has_logged(outcome: Outcome, node: str, text: str) -> bool:
+    return bool(log_times(outcome, node, text))
 
 
-def test_a_node_verifies_its_blobs_and_runs_its_doctor_without_being_asked(simulate: Simulate) -> None:
+# -- what operators see: the status, the metrics and the doctor get their facts from the other components --
+
+
+def test_a_node_inspects_itself_without_being_asked(simulate: Simulate) -> None:
     outcome = simulate(Scenario([Host()], [SMALL_IMAGE], [Pull(host=0, image="app")], looks_s=[10]))
 
     status = outcome.inspected[10, "n0"]["status"]
     assert status["store"]["verified"] == {"done": 3, "total": 3}  # manifest, config and layer
-    assert status["findings"] is not None
+    assert status["findings"] is not None  # the doctor has run
 
 
 @pytest.mark.parametrize(
     ("open_option", "is_checked"), [pytest.param("false", True, id="closed"), pytest.param("true", False, id="open")]
 )
-def test_an_open_node_checks_no_registry_for_a_name_that_no_node_has(
+def test_an_open_node_checks_no_registry_for_an_unknown_image(
     simulate: Simulate, open_option: str, is_checked: bool
 ) -> None:
-    """Anybody can send a name to an open node, and must not make its containerd contact a host of their choice."""
+    """An *open* node demands no credential, so anybody can send it an image's name.
+
+    That must not make its containerd contact a host of the sender's choice. `outcome.checks` counts the mirrors'
+    checks.
+    """
     hosts = [Host(options={"open": open_option})]
     pulls = [Pull(host=0, image="app", at_s=1, by_tag=True)]
     outage = RegistryFault(status=503, at_s=0, for_s=15)
@@ -87,16 +103,18 @@ def test_an_open_node_checks_no_registry_for_a_name_that_no_node_has(
         pytest.param(Host(containerd="2.1.5", chunks=True), False, id="chunks with the fix"),
     ],
 )
-def test_the_doctor_reports_chunks_that_containerd_can_not_continue_elsewhere(
+def test_the_doctor_warns_of_chunked_downloads_before_containerd_2_1_5(
     simulate: Simulate, host: Host, is_reported: bool
 ) -> None:
+    """containerd can download a layer in parallel ranges. Before 2.1.5, it can't continue these at another host."""
     outcome = simulate(Scenario([host], [Image("app", layers=[5 * MB])], [Pull(host=0, image="app")], looks_s=[5]))
 
     report = str(outcome.inspected[5, "n0"]["doctor"])
     assert ("chunks-unsafe" in report) is is_reported
 
 
-def test_the_pull_of_an_immutable_tag_says_when_the_peer_last_pulled_the_tag(simulate: Simulate) -> None:
+def test_a_pull_resolved_by_a_peer_shows_the_age_of_the_digest(simulate: Simulate) -> None:
+    """n1 takes all tags for immutable, so it gets the digest from n0. The age counts from n0's latest pull, at 10 s."""
     hosts = [Host(), Host(options={"immutable_tags": "."})]
     pulls = [
         Pull(host=0, image="app", by_tag=True),
@@ -113,6 +131,7 @@ def test_the_pull_of_an_immutable_tag_says_when_the_peer_last_pulled_the_tag(sim
 
 
 def test_a_peer_still_lists_the_finished_pulls_of_a_crashed_node(simulate: Simulate) -> None:
+    """n0 has sent its history of pulls to n1 before the crash, which has wiped its own memory."""
     faults = [Fault(Mishap.CRASH, at_s=20, for_s=1, host=0)]
 
     outcome = simulate(Scenario([Host()] * 2, [SMALL_IMAGE], [Pull(host=0, image="app")], faults, looks_s=[30]))
@@ -132,10 +151,10 @@ def test_the_status_and_the_metrics_show_a_shared_download(simulate: Simulate) -
     assert sum_of_metric(root, "store_listings_total") > 0
     child = outcome.inspected[3, "n1"]
     assert child["status"]["sharing"]["parents"] == ["n0"]
-    assert sum_of_metric(child, "herd_depth_count") > 0
+    assert sum_of_metric(child, "herd_depth_count") > 0  # it has measured its distance from the root
 
 
-def test_the_status_the_doctor_and_the_metrics_name_a_registry_that_is_down(simulate: Simulate) -> None:
+def test_an_outage_shows_in_the_status_the_doctor_and_the_metrics(simulate: Simulate) -> None:
     pulls = [Pull(host=0, image="app", by_tag=True), Pull(host=1, image="app", at_s=3, by_tag=True)]
     scenario = Scenario(
         [Host()] * 2, [SMALL_IMAGE], pulls, registry_faults=[RegistryFault(status=503, at_s=2, for_s=100)], looks_s=[25]
@@ -146,23 +165,27 @@ def test_the_status_the_doctor_and_the_metrics_name_a_registry_that_is_down(simu
     assert "503" in inspection["status"]["registry_errors"][registry.NAME]
     assert inspection["doctor"]["outages"] == [registry.NAME]
     assert sum_of_metric(inspection, "registry_down", registry=registry.NAME) == 1
-    assert sum_of_metric(inspection, "outage_tags_total") == 1
-    assert sum_of_metric(inspection, "probes_total", result="hit") > 0
+    assert sum_of_metric(inspection, "outage_tags_total") == 1  # n1 has resolved the tag without the registry
+    assert sum_of_metric(inspection, "probes_total", result="hit") > 0  # by asking n0
 
 
-def test_a_restarted_mirror_reports_an_outage_of_a_registry_from_which_it_has_an_image(simulate: Simulate) -> None:
-    """Only the stored image shows the new mirror that the registry exists, and that its name is not mistyped."""
+def test_a_blocked_registry_is_down_if_a_stored_image_came_from_there(simulate: Simulate) -> None:
+    """A registry that never responds may only be a mistyped name.
+
+    After the crash, just the stored image disproves that.
+    """
     images = [SMALL_IMAGE, Image("new", layers=[1000])]
     faults = [Fault(Mishap.CRASH, at_s=1, for_s=1, host=0), Fault(Mishap.BLOCK, at_s=3, for_s=80, host=0)]
     pulls = [Pull(host=0, image="app"), Pull(host=0, image="new", at_s=6, by_tag=True)]
 
-    # Requests to a blocked registry fail only by their timeouts, so the operator looks late.
+    # Requests to a blocked registry fail only by their timeouts, so the operator looks after more than a minute.
     outcome = simulate(Scenario([Host()], images, pulls, faults, looks_s=[75], patience_s=60))
 
     assert outcome.inspected[75, "n0"]["status"]["registries"] == {registry.NAME: "down"}
 
 
-def test_a_registry_from_which_no_node_has_an_image_is_unreachable_and_not_down(simulate: Simulate) -> None:
+def test_a_blocked_registry_without_a_stored_image_is_only_unreachable(simulate: Simulate) -> None:
+    """Nothing shows that this registry has ever worked, so its name may be mistyped. The timeouts take a minute."""
     faults = [Fault(Mishap.BLOCK, at_s=0, for_s=70, host=0)]
     pulls = [Pull(host=0, image="app", at_s=1, by_tag=True)]
 
@@ -173,7 +196,7 @@ def test_a_registry_from_which_no_node_has_an_image_is_unreachable_and_not_down(
     assert report["unreachable"] == [registry.NAME]
 
 
-def test_the_doctor_names_the_address_at_which_a_lonely_node_has_found_nobody(simulate: Simulate) -> None:
+def test_the_doctor_names_the_address_of_a_failed_search_for_members(simulate: Simulate) -> None:
     hosts = [Host(options={"bootstrap": "dns", "bootstrap_dns_name": "10.9.9.9", "bootstrap_peers": None})]
     after_search_s = READINESS_TIMEOUT_S + 5
 
@@ -192,19 +215,21 @@ def test_a_pull_counts_as_unpacking_until_containerd_names_the_image(simulate: S
     assert round(pull["unpacking_s"]) == 3
 
 
-def test_an_excluded_image_is_logged_as_not_shared_and_its_layers_are_not_kept(simulate: Simulate) -> None:
+def test_an_excluded_image_is_left_to_containerd_and_the_registry(simulate: Simulate) -> None:
+    """This containerd discards unpacked layers. The mirror would keep them only for an image that it can share."""
     hosts = [Host(options=ANY_DISK | {"registry_filter": ["/app$"]}, discards_layers=True)]
 
     outcome = simulate(Scenario(hosts, [SMALL_IMAGE], [Pull(host=0, image="app")], looks_s=[5]))
 
-    assert log_times(outcome, "n0", "fallback_reasons=not_shared")
+    assert has_logged(outcome, "n0", "fallback_reasons=not_shared")
     assert outcome.inspected[5, "n0"]["status"]["store"]["kept_bytes"] == 0
 
 
-# -- members --
+# -- members: the search for other nodes learns when a node is alone --
 
 
-def test_a_node_searches_for_members_as_soon_as_its_last_peer_has_left(simulate: Simulate) -> None:
+def test_a_node_notices_at_once_that_its_last_peer_has_left(simulate: Simulate) -> None:
+    """n1 is away from second 10 to 15, and n0 must notice meanwhile. The pull only keeps the simulation running."""
     faults = [Fault(Mishap.RESTART, at_s=10, for_s=5, host=1)]
 
     outcome = simulate(Scenario([Host()] * 2, [SMALL_IMAGE], [Pull(host=0, image="app", at_s=15)], faults))
@@ -212,8 +237,8 @@ def test_a_node_searches_for_members_as_soon_as_its_last_peer_has_left(simulate:
     assert any(10 <= at_s < 15 for at_s in log_times(outcome, "n0", "alone in the cluster"))
 
 
-def test_a_node_without_a_bootstrapper_says_only_once_that_it_is_alone(simulate: Simulate) -> None:
-    """The late pull only keeps the simulation running."""
+def test_a_node_that_never_searches_says_only_once_that_it_is_alone(simulate: Simulate) -> None:
+    """The late pull keeps the simulation running for 150 s, in which a repeated message would show."""
     hosts = [Host(options={"bootstrap": "none", "bootstrap_peers": None})]
 
     outcome = simulate(Scenario(hosts, [SMALL_IMAGE], [Pull(host=0, image="app", at_s=150)]))
@@ -221,21 +246,28 @@ def test_a_node_without_a_bootstrapper_says_only_once_that_it_is_alone(simulate:
     assert len(log_times(outcome, "n0", "alone in the cluster")) == 1
 
 
-# -- downloads --
+# -- downloads: the components that send, receive and time a download tell each other what happens --
 
 
 def test_a_busy_holder_refuses_a_peer_that_can_find_another_source(simulate: Simulate) -> None:
-    """n1 makes n0 busy with the image's layers, just before n2 asks for them too."""
+    """A holder is *busy* while it sends `MIN_UPLOADS_WHEN_BUSY` layers, since its link is then probably full.
+
+    n1 requests that many layers from n0, just before n2 asks for them too. `NO_DEADLINE` keeps both from turning to the
+    registry because n0 is slow.
+    """
     hosts = [Host(link=5 * MB, options=NO_DEADLINE)] * 3
     pulls = [Pull(host=0, image="app"), Pull(host=1, image="app", at_s=5), Pull(host=2, image="app", at_s=5.2)]
 
     outcome = simulate(Scenario(hosts, [Image("app", layers=[5 * MB] * MIN_UPLOADS_WHEN_BUSY)], pulls))
 
-    assert log_times(outcome, "n0", "sending too much")
+    assert has_logged(outcome, "n0", "sending too much")
 
 
-def test_uploads_that_wait_for_a_slow_registry_do_not_make_a_root_busy(simulate: Simulate) -> None:
-    """All layers of `new` are on their way from the registry through n0 to n1, when n1 asks n0 for `old` too."""
+def test_uploads_that_wait_for_the_registry_leave_a_root_available(simulate: Simulate) -> None:
+    """Such uploads are slow, but don't fill the root's link, so they are no reason to refuse another request.
+
+    All layers of `new` are on their way from the registry through n0 to n1, when n1 asks n0 for `old` too.
+    """
     images = [Image("old", layers=[2 * MB]), Image("new", layers=[4 * MB] * MIN_UPLOADS_WHEN_BUSY)]
     pulls = [
         Pull(host=0, image="old"),
@@ -246,23 +278,29 @@ def test_uploads_that_wait_for_a_slow_registry_do_not_make_a_root_busy(simulate:
 
     outcome = simulate(Scenario([Host()] * 2, images, pulls, uplink=4 * MB))
 
-    assert round(outcome.copies) == 1
-    assert not log_times(outcome, "n0", "sending too much")
+    assert round(outcome.copies) == 1  # the registry has sent each image once
+    assert not has_logged(outcome, "n0", "sending too much")
 
 
-def test_the_running_download_of_an_excluded_image_is_not_shared_under_another_name(simulate: Simulate) -> None:
+def test_an_excluded_download_is_not_shared_under_another_name(simulate: Simulate) -> None:
+    """Both images have the same layer.
+
+    n1 asks for it as part of `app`, while n0 downloads it for the excluded `secret`.
+    """
     images_with_same_layer = [Image(name, layers=[], base=[6 * MB]) for name in ("secret", "app")]
     hosts = [Host(options={"registry_filter": ["/secret$"]})] * 2
     # The first download takes 6 s, so it still runs when the second pull begins.
     pulls = [Pull(host=0, image="secret"), Pull(host=1, image="app", at_s=3)]
+    # After this restart, n0 has not seen the request for the layer, and must learn the name from containerd.
     faults = [Fault(Mishap.RESTART, at_s=0.5, for_s=0.3, host=0)]
 
     outcome = simulate(Scenario(hosts, images_with_same_layer, pulls, faults, uplink=MB))
 
-    assert outcome.pulls[1].registry_bytes > 6 * MB
+    assert outcome.pulls[1].registry_bytes > 6 * MB  # the whole layer, so n0 has sent none of it
 
 
-def test_a_pull_stays_with_a_slow_peer_if_its_node_can_not_reach_the_registry(simulate: Simulate) -> None:
+def test_a_pull_stays_with_a_slow_peer_if_the_registry_is_blocked(simulate: Simulate) -> None:
+    """The peer needs 20 s for the image. Normally n1 would *fall back* to the registry, which would fail the pull."""
     slow_sender = Host(link=MB / 2, receives=125 * MB)
     pulls = [Pull(host=0, image="app"), Pull(host=1, image="app", at_s=3)]
     faults = [Fault(Mishap.BLOCK, at_s=2, for_s=40, host=1)]
@@ -271,11 +309,14 @@ def test_a_pull_stays_with_a_slow_peer_if_its_node_can_not_reach_the_registry(si
 
     assert outcome.pulls[1].registry_bytes == 0
     assert outcome.pulls[1].failures == []
-    assert not log_times(outcome, "n1", "pull fell back")
+    assert not has_logged(outcome, "n1", "pull fell back")
 
 
-def test_a_leaving_node_hands_over_what_it_knows_about_the_registrys_speed(simulate: Simulate) -> None:
-    """Only n0 has measured the registry. Without its result, n2 would not know that its root n1 is too slow."""
+def test_a_leaving_node_hands_over_the_registrys_measured_speed(simulate: Simulate) -> None:
+    """A mirror leaves a slow peer only if it knows that the registry is faster.
+
+    Only n0 has measured the registry, and it restarts at 6 s. Later, n2 copies from the slow root n1.
+    """
     images = [Image("earlier", layers=[20 * MB]), Image("app", layers=[20 * MB])]
     hosts = [Host(), Host(link=MB / 2), Host()]
     pulls = [Pull(host=0, image="earlier"), Pull(host=1, image="app", at_s=10), Pull(host=2, image="app", at_s=10.1)]
@@ -283,7 +324,7 @@ def test_a_leaving_node_hands_over_what_it_knows_about_the_registrys_speed(simul
 
     outcome = simulate(Scenario(hosts, images, pulls, faults, uplink=10 * MB))
 
-    assert outcome.pulls[2].registry_bytes > 10 * MB
+    assert outcome.pulls[2].registry_bytes > 10 * MB  # more than half of the image, so n2 has left n1
 
 
 def test_a_removed_image_is_pulled_like_a_new_one(simulate: Simulate) -> None:
@@ -298,17 +339,23 @@ def test_a_removed_image_is_pulled_like_a_new_one(simulate: Simulate) -> None:
     outcome = simulate(Scenario([Host()] * 2, images, first_pulls + second_pulls, removals, looks_s=[15]))
 
     bytes_to_peers = outcome.inspected[15, "n0"]["status"]["traffic"]["to_peers"]
-    assert round(bytes_to_peers / layer_bytes) == 2
+    assert round(bytes_to_peers / layer_bytes) == 2  # n1 has trusted n0 both times
+    # n0 has left as many requests to the registry in its second pull as in its first.
     misses = log_times(outcome, "n0", "outcome=miss")
     misses_of_first_pull = [at_s for at_s in misses if at_s < removed_at_s]
     assert misses_of_first_pull
     assert len(misses) == 2 * len(misses_of_first_pull)
 
 
-def test_the_layers_are_reordered_again_in_a_later_pull_of_the_same_image(simulate: Simulate) -> None:
-    """The mirror reorders layers by empty responses, which make containerd ask again. Each pull has its own limit."""
+def test_each_pull_of_an_image_has_its_layers_reordered(simulate: Simulate) -> None:
+    """containerd unpacks layers in order, so the mirror wants the first layer to be downloaded first.
+
+    It puts off a request for a later layer by an empty response, which makes containerd ask again. So more requests
+    than blobs show that layers were reordered. Each pull has a limit on such responses, and must not inherit the count
+    of an earlier pull.
+    """
     layers = [8 * MB] * 9
-    requests_last_layer_first = Host(containerd=NEW, order=range(len(layers))[::-1])
+    requests_last_layer_first = Host(containerd=CONTAINERD_2, order=range(len(layers))[::-1])
     pulls = [Pull(host=0, image="app", at_s=at_s) for at_s in (0, 5, 10)]
     removals = [Fault(Mishap.REMOVE, at_s=at_s, for_s=0, host=0) for at_s in (4, 9)]
 
@@ -330,12 +377,13 @@ def test_a_peer_that_sends_wrong_bytes_fails_only_one_attempt(simulate: Simulate
 
     outcome = simulate(Scenario(hosts, [Image("app", layers=[5 * MB])], pulls, faults))
 
-    assert log_times(outcome, "n1", "containerd did not accept a layer")
+    assert has_logged(outcome, "n1", "containerd did not accept a layer")
     assert len(outcome.pulls[1].failures) == 1
     assert outcome.pulls[1].registry_bytes >= 5 * MB
 
 
-def test_a_restarted_mirror_counts_and_lists_a_download_that_began_without_it(simulate: Simulate) -> None:
+def test_a_restarted_mirror_finds_a_download_that_began_earlier(simulate: Simulate) -> None:
+    """The mirror is down when the pull begins, so containerd goes straight to the registry, for 3 s."""
     faults = [Fault(Mishap.CRASH, at_s=0, for_s=1, host=0)]
     pulls = [Pull(host=0, image="app", at_s=0.5)]
 
@@ -345,10 +393,13 @@ def test_a_restarted_mirror_counts_and_lists_a_download_that_began_without_it(si
     assert [pull["state"] for pull in outcome.seen[8, "n0"]["finished"]] == ["done"]
 
 
-# -- kept layers: if containerd would discard an unpacked layer, the node keeps it by *linking* it to the manifest --
+# -- kept layers --
+# containerd can be set to discard a layer once it is unpacked, and then no peer could get the layer. The mirror *keeps*
+# it by a *link*: a label on the manifest, which protects the layer from containerd's garbage collection.
 
 
-def test_layers_are_linked_before_the_config_is_served_and_are_known_after_a_crash(simulate: Simulate) -> None:
+def test_layers_are_linked_early_and_still_count_after_a_crash(simulate: Simulate) -> None:
+    """containerd can unpack and discard layers as soon as it has the config, so the links must exist by then."""
     hosts = [Host(options=ANY_DISK, discards_layers=True)]
     faults = [Fault(Mishap.CRASH, at_s=2, for_s=1, host=0)]
 
@@ -370,7 +421,10 @@ def test_an_image_whose_layers_are_not_on_the_disk_counts_as_incomplete(simulate
 
 
 def test_layers_are_linked_again_if_a_removed_image_returns(simulate: Simulate) -> None:
-    """If another namespace keeps the files of a removed image, only its new name shows that the links are gone."""
+    """Another namespace has the same blobs, so no file vanishes.
+
+    Only the image's new name shows that the links are gone.
+    """
     hosts = [Host(options=ANY_DISK, discards_layers=True, shares_blobs=True)]
     pulls = [Pull(host=0, image="app"), Pull(host=0, image="app", at_s=5)]
 
@@ -382,7 +436,10 @@ def test_layers_are_linked_again_if_a_removed_image_returns(simulate: Simulate) 
 
 
 def test_layers_that_a_peer_has_are_dropped_first(simulate: Simulate) -> None:
-    """To free 3 MB, a node drops two layers that a peer has, and not the last copy of a larger one."""
+    """n1 pulls 9 MB onto a disk of 6 MB, so it must free 3 MB.
+
+    Dropping the layer of 5 MB would do, but no peer has that one. So n1 drops the two base layers, which n0 has too.
+    """
     images = [Image("base", layers=[], base=[2 * MB] * 2), Image("app", layers=[5 * MB], base=[2 * MB] * 2)]
     hosts = [Host(), Host(options=ANY_DISK, discards_layers=True, disk_bytes=6 * MB)]
 
