@@ -7,5 +7,5 @@ from tests.app.registry.registry_app import RegistryApp
 
 @pytest.fixture(params=["flask", "fast"])
 def mirror(request: pytest.FixtureRequest) -> RegistryApp:
-    """Runs a test twice: with Flask alone, and with `FastLayer`, which skips Flask for requests by digest."""
+    """A `RegistryApp`. Each test runs twice: with Flask alone, and with `FastLayer`, which skips Flask for digests."""
     return RegistryApp(has_fast_layer=request.param == "fast")

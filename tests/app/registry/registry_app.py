@@ -1,4 +1,16 @@
-"""A mirror's registry port without a network: the real app, with a store in memory and fake peers."""
+"""The HTTP app at which a *mirror*, one Rykte node, serves images. It runs here without a network.
+
+The app is the real one. It looks for content first in the node's own store, which is in memory here, and then asks the
+*peers*, the mirrors on other nodes, which are fakes. For example:
+
+    mirror = RegistryApp()
+    mirror.peers.put(b"a peer's layer")
+    assert mirror.client().get(blob_path(b"a peer's layer")).status_code == 200
+
+By default, the store has `IMAGE_NAME` with the layers `layer one` and `layer two`, and the peers have nothing. The
+mirror demands no credential, excludes nothing, and resolves all tags itself. registry_port.py has a variant with
+credentials and a fake registry.
+"""
 
 import json
 from collections.abc import Callable, Mapping
@@ -31,7 +43,7 @@ from tests.app.registry.iterable import with_iterable_bodies
 IMAGE_NAME = "docker.io/library/nginx:1.27"
 #: The header by which another mirror marks its requests.
 FROM_PEER = {"Rykte-Forwarded-By": "node-2"}
-#: As the pattern of immutable tags, this leaves all tags to the registry.
+#: A mirror resolves a tag itself only if it matches `--immutable-tags`. This pattern leaves all tags to the registry.
 MATCHES_NO_TAG = "(?!)"
 
 
@@ -57,7 +69,10 @@ class FakeBody:
 
 @dataclass
 class FakeContent:
-    """Content of the peers called `names`. It records the bodies that were opened."""
+    """A blob that the peers called `names` claim to have. It records the bodies that were opened.
+
+    With `is_gone`, they leave before they can send it. With `breaks_after`, they send only that many bytes.
+    """
 
     descriptor: Descriptor
     content: bytes
@@ -79,7 +94,7 @@ class FakeContent:
 
 @dataclass
 class FakePeers(NoPeers):
-    """A source with fixed content, which records the queries."""
+    """Stands in for all other mirrors. A test gives them content with `put`, and finds the requests in `queries`."""
 
     name: str = "peer"
     contents: dict[str, FakeContent] = field(default_factory=dict)

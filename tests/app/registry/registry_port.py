@@ -1,4 +1,13 @@
-"""A mirror's registry port with all its layers, a fake registry and a fake clock, for tests that act as containerd."""
+"""The port at which a *mirror*, one Rykte node, serves images, for tests that act as containerd.
+
+Unlike `RegistryApp`, this has all of the port's WSGI middleware, a fake registry and a fake clock. So it demands
+containerd's token, and knows the mirror's *entries*: containerd's hosts.toml lists the mirror before the registry as
+`Entry.PLAIN` (`/v2/…`), and again behind the registry as `Entry.LAST` (`/last/v2/…`). For example:
+
+    port = RegistryPort()
+    port.upstream.result = CheckResult.SILENT  # the registry does not respond to the mirror's own requests
+    assert port.request(Entry.LAST, "manifests/v1").status == 200  # so the mirror resolves the tag
+"""
 
 import re
 from dataclasses import dataclass, field
@@ -30,20 +39,23 @@ TAG = parse_image_name("a.test/app:v1")
 IMAGE = build_image([b"layer"])
 ABSENT_DIGEST = Digest.of(b"absent")
 #: The credential that containerd has from its hosts.toml.
-TOKEN = {"Authorization": bearer_header(b"key")}
+TOKEN_HEADERS = {"Authorization": bearer_header(b"key")}
 
 
 @dataclass(frozen=True)
 class Response:
     status: int
     location: str | None = None
+    #: The text of the status line. `==` ignores it, so `Response(424)` stands for a 424 with any text.
     reason: str = field(default="", compare=False)
 
 
 class RegistryPort:
-    """The port of a node that has `IMAGE` as `a.test/app:v1`, and under the immutable tag `a.test/app:immutable`.
+    """The port of a node that has `IMAGE` as `a.test/app:v1`, and as `a.test/app:immutable`. Its peers have nothing.
 
-    The registry strict.test is strict, and a filter excludes excluded.test. `upstream` stands for all registries.
+    While the registry works, the mirror resolves only the tag `immutable` itself. It serves nothing of the registry
+    excluded.test. The registry strict.test is *strict*: it must approve each pull, so the mirror serves only its layers
+    and configs. `upstream` stands for all registries. With `is_open`, the mirror demands no credential.
     """
 
     def __init__(self, *, is_open: bool = False, node_name: str = "node") -> None:
@@ -77,7 +89,7 @@ class RegistryPort:
         access_layer = AccessLayer(
             access, app, metrics, self.clock, own_address=lambda: "", node_name=node_name, is_open=is_open
         )
-        self.layer = EntryLayer(self._tickets, access_layer)
+        self.wsgi_app = EntryLayer(self._tickets, access_layer)
 
     def stop(self) -> None:
         self._tickets.stop()
@@ -85,25 +97,35 @@ class RegistryPort:
         self.upstream.stop()
 
     def request(
-        self, entry: Entry, path: str, method: str = "HEAD", *, ns: str = "a.test", version: int = 2, **headers: str
+        self,
+        entry: Entry,
+        path: str,
+        method: str = "HEAD",
+        *,
+        ns: str = "a.test",
+        containerd_major: int = 2,
+        **headers: str,
     ) -> Response:
-        """Request a path in the repository `app` of the registry `ns`, as containerd with this major version does."""
-        headers = {"User-Agent": f"containerd/v{version}.4.0", **TOKEN, **headers}
+        """Request a path in the repository `app` of the registry `ns`, as containerd of this major version does."""
+        headers = {"User-Agent": f"containerd/v{containerd_major}.4.0", **TOKEN_HEADERS, **headers}
         query = {"ns": ns} if ns else None
         environ = create_environ(f"{entry.value}/v2/app/{path}", method=method, query_string=query, headers=headers)
         environ |= {"REMOTE_ADDR": "127.0.0.1", "REMOTE_PORT": "1"}
 
-        heads = []
-        body = self.layer(environ, lambda status, fields: heads.append((status, dict(fields))))
+        started_responses = []
+        body = self.wsgi_app(environ, lambda status, fields: started_responses.append((status, dict(fields))))
         if hasattr(body, "close"):
             body.close()
 
-        ((status_line, fields),) = heads
+        ((status_line, fields),) = started_responses
         status, _, reason = status_line.partition(" ")
         return Response(int(status), fields.get("Location"), reason)
 
     def let_ten_seconds_pass(self) -> None:
-        """Let the mirror notice pulls that make no progress, and check their registries."""
+        """Wait as long as the kubelet does before it repeats a pull.
+
+        Meanwhile the mirror checks stalled pulls' registries.
+        """
         self.clock.now += 10
         self.tag_rule.pulls.poll_leases()
         self.tag_rule.watcher.update()

@@ -1,6 +1,11 @@
-"""What containerd is told about a tag in an *air gap*, where the nodes' newest build wins since there is no registry.
+"""What containerd is told about a tag in an *air gap*, a cluster that has no registry.
 
-The real `RelayService` asks a fake peer here. `tests/app/fetch/search/test_builds.py` has the rules for the choice.
+Operators import images into such a cluster by hand, so two nodes can have different images, or *builds*, under one tag.
+The mirror then resolves the tag to the newest build, whose date it reads from the image's config. If it can't get a
+config, it must refuse the pull, and containerd shows the status line of that refusal in the pod's events.
+
+Here the mirror's real code asks one fake *peer*, the mirror of another node. The rules for the choice are tested in
+`tests/app/fetch/search/test_builds.py`.
 """
 
 from gevent import socket
@@ -14,7 +19,7 @@ from tests.app.fetch.relaying_node import relaying_node
 from tests.app.registry.registry_app import RegistryApp
 
 
-def _holder_that_fails_to_send_the_config(image: TestImage) -> Behaviour:
+def _peer_that_sends_manifest_but_no_config(image: TestImage) -> Behaviour:
     def behave(peer: FakePeer, connection: socket.socket, request: Request) -> bool:
         if str(image.config.digest) in request.target:
             return status(500)(peer, connection, request)
@@ -23,10 +28,10 @@ def _holder_that_fails_to_send_the_config(image: TestImage) -> Behaviour:
     return behave
 
 
-def test_if_a_build_cannot_be_read_the_error_names_the_undelivered_part_and_advises_no_import() -> None:
-    """The mirror has one build of the tag and a peer has another, so an import would not help."""
+def test_the_refusal_names_the_config_that_a_peer_has_not_delivered() -> None:
+    """Other refusals advise an import. That would not help here, since the mirror and the peer each have a build."""
     peers_build = build_image([b"another build"])
-    with relaying_node(_holder_that_fails_to_send_the_config(peers_build)) as node:
+    with relaying_node(_peer_that_sends_manifest_but_no_config(peers_build)) as node:
         node.source.air_gaps = make_air_gaps(DEFAULT)
         tag_rule = make_tag_rule(node.store, upstream=FakeUpstream(is_air_gap=True))
         client = RegistryApp(store=node.store, peers=node.source, tag_rule=tag_rule).client()
@@ -35,7 +40,6 @@ def test_if_a_build_cannot_be_read_the_error_names_the_undelivered_part_and_advi
             "/v2/library/nginx/manifests/1.27?ns=docker.io", headers={"User-Agent": "containerd/v2.4.0"}
         )
 
-    # containerd shows the status line in its error.
     assert response.status.startswith("424 rykte: can't tell which of this tag's images is the newest")
     assert f"a node may have {peers_build.config.digest}, but has not delivered it" in response.status
     assert "import" not in response.status

@@ -1,11 +1,15 @@
-"""How the mirror recognizes containerd by its user agent, and works around its downloads in *chunks*.
+"""How the mirror recognizes containerd by its user agent, and works around containerd's downloads in *chunks*.
 
-From version 2.1 on, containerd can download a layer as several ranges in parallel. It takes all from one host, and
-fails if one is missing, which a mirror can't rule out. So the mirror ignores the range and sends the whole layer.
-containerd accepts that from 2.1.5 on. Older versions must get their range.
+From version 2.1 on, containerd can be set to download a layer as several ranges in parallel. It takes all from one
+host, and fails if one is missing, which a mirror can't rule out. So the mirror ignores the range and sends the whole
+layer. containerd accepts that from 2.1.5 on ("new" below). Versions 2.1.0 to 2.1.4 ("old") must get their range.
 
-The tests look at the response, and at the `Query` that the peers get. Its `download_start` is the first byte of a
-download that runs to the end of the layer. With None, the sources use no file that is still growing.
+A request for `bytes=2-` can be a chunk, but can also resume a broken download. To tell these apart, the mirror
+remembers how earlier downloads began: with chunks, containerd 2.1 asks for `bytes=0-`, and otherwise for no range.
+
+The tests also look at the `Query` that the mirror passes to its *peers*, the mirrors on other nodes. A `download_start`
+of 2 means "a download from byte 2 to the end", which a peer may serve while it still downloads the layer itself. With
+None, only a peer that has the complete layer may serve it.
 """
 
 import pytest
@@ -24,7 +28,7 @@ def user_agent_of(version: str) -> dict[str, str]:
 
 
 def request_rest_of_layer(mirror: RegistryApp, version: str, earlier_downloads: list[dict[str, str]]) -> TestResponse:
-    """Request a peer's blob `layer` from its third byte on, after other downloads have shown containerd's setting."""
+    """Request `yer`, the rest of a peer's blob `layer`, after other downloads have shown containerd's setting."""
     mirror.peers.put(b"layer")
     client = mirror.client()
     for headers in earlier_downloads:
@@ -32,7 +36,7 @@ def request_rest_of_layer(mirror: RegistryApp, version: str, earlier_downloads: 
     return client.get(blob_path(b"layer"), headers=user_agent_of(version) | {"Range": "bytes=2-"})
 
 
-# -- chunks --
+# -- chunks: a range is served only if it can't be a chunk, or if containerd insists on it --
 
 
 @pytest.mark.parametrize(
@@ -76,7 +80,7 @@ def test_a_new_containerd_that_may_use_chunks_gets_the_whole_layer(
     ("version", "earlier_downloads"),
     [pytest.param("v2.1.4-k3s1", [WITH_CHUNKS], id="chunks"), pytest.param("2.1", [], id="setting unknown")],
 )
-def test_an_old_containerd_that_may_use_chunks_gets_its_range_from_complete_content(
+def test_an_old_containerd_that_may_use_chunks_gets_its_range(
     mirror: RegistryApp, version: str, earlier_downloads: list[dict[str, str]]
 ) -> None:
     response = request_rest_of_layer(mirror, version, earlier_downloads)
@@ -94,9 +98,10 @@ def test_an_old_containerd_that_may_use_chunks_gets_its_range_from_complete_cont
         pytest.param("1.7.0", 0, id="too old for chunks"),
     ],
 )
-def test_the_log_warns_once_of_chunks_that_no_other_host_can_continue(
+def test_the_log_warns_once_if_an_old_containerd_uses_chunks(
     mirror: RegistryApp, version: str, warning_count: int
 ) -> None:
+    """If the mirror fails in such a download, the pull fails instead of continuing at the registry."""
     client = mirror.client()
 
     with capture_logs() as logs:
@@ -107,23 +112,26 @@ def test_the_log_warns_once_of_chunks_that_no_other_host_can_continue(
     assert len(warnings) == warning_count
 
 
-def test_a_first_chunk_counts_as_a_download_only_if_containerd_accepts_a_single_stream(mirror: RegistryApp) -> None:
-    """Also, from version 2.1 on, all pulls of a node share one limit on their parallel downloads (`shares_slots`)."""
+def test_the_query_shows_what_each_version_of_containerd_can_do(mirror: RegistryApp) -> None:
+    """A first chunk is a download of the whole layer only if containerd accepts the whole layer in its place.
+
+    From version 2.1 on, all pulls of a node share one limit on their parallel downloads (`shares_slots`).
+    """
     client = mirror.client()
 
-    def start_and_slot_sharing(version: str, headers: dict[str, str]) -> tuple[int | None, bool]:
+    def query_of_download(version: str, headers: dict[str, str]) -> dict[str, int | bool | None]:
         client.get(blob_path(b"new"), headers=user_agent_of(version) | headers)
         query = mirror.peers.queries.pop()
-        return query.download_start, query.client.shares_slots
+        return {"start": query.download_start, "shares_slots": query.client.shares_slots}
 
-    assert start_and_slot_sharing("2.4.0", WITH_CHUNKS) == (0, True)
-    assert start_and_slot_sharing("2.4.0", WITHOUT_CHUNKS) == (0, True)
-    assert start_and_slot_sharing("2.1.4", WITH_CHUNKS) == (None, True)
-    assert start_and_slot_sharing("1.7.0", WITH_CHUNKS) == (0, False)
-    assert mirror.peers.queries == []
+    assert query_of_download("2.4.0", WITH_CHUNKS) == {"start": 0, "shares_slots": True}
+    assert query_of_download("2.4.0", WITHOUT_CHUNKS) == {"start": 0, "shares_slots": True}
+    assert query_of_download("2.1.4", WITH_CHUNKS) == {"start": None, "shares_slots": True}
+    assert query_of_download("1.7.0", WITH_CHUNKS) == {"start": 0, "shares_slots": False}
+    assert mirror.peers.queries == []  # each download has made only the one query that was taken above
 
 
-# -- other clients --
+# -- other clients: Docker and BuildKit contain containerd's code, and so have some of its habits --
 
 
 @pytest.mark.parametrize(
@@ -134,10 +142,13 @@ def test_a_first_chunk_counts_as_a_download_only_if_containerd_accepts_a_single_
         pytest.param("skopeo/1.9.3", 404, True, id="skopeo"),
     ],
 )
-def test_a_miss_has_no_body_for_clients_that_download_with_containerds_code(
+def test_missing_content_gets_no_error_body_for_containerds_code(
     mirror: RegistryApp, agent: str, status: int, has_body: bool
 ) -> None:
-    """They would close their connection instead of reading it. containerd itself gets a 424 with a hint."""
+    """That code would close its connection instead of reading the body.
+
+    containerd itself gets a 424 with a helpful text, since a 404 would show as "not found" in the pod's events.
+    """
     response = mirror.client().get(blob_path(b"new"), query_string={"ns": "docker.io"}, headers={"User-Agent": agent})
 
     assert response.status_code == status
@@ -160,9 +171,10 @@ def test_a_miss_has_no_body_for_clients_that_download_with_containerds_code(
         ),
     ],
 )
-def test_docker_acts_like_containerd_only_with_its_image_store_and_through_a_mirror(
+def test_only_clients_with_containerds_code_and_ns_act_like_containerd(
     mirror: RegistryApp, agent: str, acts_like_containerd: bool
 ) -> None:
+    """Such a client adds the parameter `ns` only if it uses us as a mirror, and so has the registry to try next."""
     path = blob_path(b"new")
     for query in ("?ns=docker.io", ""):
         mirror.client().get(path + query, headers={"User-Agent": agent})
@@ -173,8 +185,11 @@ def test_docker_acts_like_containerd_only_with_its_image_store_and_through_a_mir
     assert direct.acts_like_containerd is False
 
 
-@pytest.mark.parametrize(("agent", "is_builder"), [("buildkit/v0.25", True), ("containerd/v2.4.0", False)])
+@pytest.mark.parametrize(
+    ("agent", "is_builder"),
+    [pytest.param("buildkit/v0.25", True, id="buildkit"), pytest.param("containerd/v2.4.0", False, id="containerd")],
+)
 def test_the_downloads_of_buildkit_are_marked(mirror: RegistryApp, agent: str, is_builder: bool) -> None:
-    """BuildKit's lease in containerd does not show how they end."""
+    """The mirror follows a pull by its lease in containerd, but BuildKit's lease does not show how a download ends."""
     mirror.client().get(blob_path(b"new"), headers={"User-Agent": agent})
     assert mirror.peers.queries[-1].client.is_builder is is_builder

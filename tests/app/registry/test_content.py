@@ -1,8 +1,13 @@
-"""What `ContentHandler` responds to a request for a manifest or a blob, and which source it takes the content from.
+"""What `ContentHandler` responds to a request for a manifest or a blob, and where it takes the content from.
 
-The fixture `mirror` has the image `docker.io/library/nginx:1.27`, with the layers `layer one` and `layer two`. A test
-gives content to other nodes with `mirror.peers.put`, and finds what they were asked in `mirror.peers.queries`.
-A 404 is no failure here: it sends containerd on to the registry, which the request names in its parameter `ns`.
+containerd asks the *mirror*, the Rykte node on its machine, before it asks the registry, which it names in the
+parameter `ns`. The mirror has two *sources*: its own store, and then its *peers*, the mirrors on other nodes. If no
+source has the content, the mirror responds with 404. That is no failure: it sends containerd on to the registry.
+
+The fixture `mirror` has the image `docker.io/library/nginx:1.27`, with the layers `layer one` and `layer two` of 9
+bytes each. By default it resolves all tags itself, and takes a request without `ns` as one for docker.io. A test gives
+content to the peers with `mirror.peers.put`, and finds what they were asked in `mirror.peers.queries`. A request with
+the headers `FROM_PEER` comes from another mirror.
 """
 
 import json
@@ -23,10 +28,10 @@ from tests.app.registry.registry_app import (
     error_code,
 )
 
-# -- headers and bodies --
+# -- headers and bodies: the mirror responds as a registry would --
 
 
-def test_head_of_a_tag_has_the_digest_size_and_media_type_but_no_body(mirror: RegistryApp) -> None:
+def test_head_of_a_tag_describes_the_manifest_without_a_body(mirror: RegistryApp) -> None:
     response = mirror.client().head("/v2/library/nginx/manifests/1.27?ns=docker.io")
 
     manifest = mirror.image.manifest
@@ -80,7 +85,7 @@ def test_a_manifest_keeps_its_media_type_below_blobs(mirror: RegistryApp, source
     if source == "peer":
         mirror.peers.put(content, media_type)
     else:
-        mirror.store.put_blob(content, [("docker.io", "library/nginx")])
+        mirror.store.put_blob(content, sources=[("docker.io", "library/nginx")])
     client = mirror.client()
 
     assert client.head(blob_path(content)).content_type == media_type
@@ -88,7 +93,7 @@ def test_a_manifest_keeps_its_media_type_below_blobs(mirror: RegistryApp, source
 
 
 @pytest.mark.parametrize("media_type", ["", "text/html", "application/vnd.oci.image.config.v1+json"])
-def test_the_media_type_that_a_peer_reports_for_another_blob_is_ignored(mirror: RegistryApp, media_type: str) -> None:
+def test_a_peers_media_type_is_ignored_unless_the_blob_is_a_manifest(mirror: RegistryApp, media_type: str) -> None:
     mirror.peers.put(b"a peer's blob", media_type)
     assert mirror.client().head(blob_path(b"a peer's blob")).content_type == "application/octet-stream"
 
@@ -101,31 +106,57 @@ def test_responses_are_not_compressed(mirror: RegistryApp, coding: str) -> None:
     assert response.data == b"layer one"
 
 
+# -- ranges and conditional requests --
+
+
 @pytest.mark.parametrize(
-    ("header", "status", "data", "content_range"),
+    ("header", "data", "content_range"),
     [
-        pytest.param("bytes=0-", 200, b"layer one", None, id="from the start"),
-        pytest.param("bytes=6-", 206, b"one", "bytes 6-8/9", id="open end"),
-        pytest.param("bytes=0-4", 206, b"layer", "bytes 0-4/9", id="closed"),
-        pytest.param("bytes=-3", 200, b"layer one", None, id="suffix is unsupported"),
-        pytest.param("bytes=0-0,2-3", 200, b"layer one", None, id="several are unsupported"),
-        pytest.param("bytes=9-", 416, None, "bytes */9", id="beyond the end"),
+        pytest.param("bytes=6-", b"one", "bytes 6-8/9", id="open end"),
+        pytest.param("bytes=0-4", b"layer", "bytes 0-4/9", id="closed"),
     ],
 )
-def test_a_single_range_is_served_and_other_kinds_are_ignored(
-    mirror: RegistryApp, header: str, status: int, data: bytes | None, content_range: str | None
+def test_a_single_range_gets_a_206_with_its_bytes(
+    mirror: RegistryApp, header: str, data: bytes, content_range: str
 ) -> None:
     response = mirror.client().get(blob_path(b"layer one"), headers={"Range": header})
-    assert response.status_code == status
-    assert response.headers.get("Content-Range") == content_range
 
-    if data is not None:
-        assert response.data == data
-        assert response.headers["Content-Length"] == str(len(data))
+    assert response.status_code == 206
+    assert response.headers.get("Content-Range") == content_range
+    assert response.data == data
+    assert response.headers["Content-Length"] == str(len(data))
+
+
+@pytest.mark.parametrize(
+    "header",
+    [
+        pytest.param("bytes=0-", id="from the start"),
+        pytest.param("bytes=-3", id="suffix is unsupported"),
+        pytest.param("bytes=0-0,2-3", id="several are unsupported"),
+    ],
+)
+def test_a_complete_or_unsupported_range_gets_the_whole_blob(mirror: RegistryApp, header: str) -> None:
+    response = mirror.client().get(blob_path(b"layer one"), headers={"Range": header})
+
+    assert response.status_code == 200
+    assert "Content-Range" not in response.headers
+    assert response.data == b"layer one"
+    assert response.headers["Content-Length"] == "9"
+
+
+def test_a_range_beyond_the_end_gets_a_416_with_the_size(mirror: RegistryApp) -> None:
+    response = mirror.client().get(blob_path(b"layer one"), headers={"Range": "bytes=9-"})
+
+    assert response.status_code == 416
+    assert response.headers.get("Content-Range") == "bytes */9"
 
 
 def test_no_layer_is_mounted_lazily(mirror: RegistryApp) -> None:
-    """The request with which stargz 0.19 chooses a layer's only host gets a 404, whoever has the layer."""
+    """The stargz snapshotter reads a layer piece by piece while the container runs, always from the same host.
+
+    A mirror can't promise to have the layer for that long. Version 0.19 chooses its host by a request for `bytes=0-1`,
+    so exactly that range gets a 404.
+    """
     mirror.peers.put(b"a peer's layer")
     for content in (b"layer one", b"a peer's layer"):
         assert mirror.client().get(blob_path(content), headers={"Range": "bytes=0-1"}).status_code == 404
@@ -147,10 +178,10 @@ def test_a_client_that_has_the_content_gets_a_304_without_a_body(mirror: Registr
 
     assert response.status_code == 304
     assert response.data == b""
-    assert mirror.read_metric("rykte_requests_inflight") == 0
+    assert mirror.read_metric("rykte_requests_inflight") == 0  # the request has ended, although no body was sent
 
 
-# -- the choice of the source --
+# -- the choice of the source: the own store comes first, and damaged or lost content is skipped --
 
 
 def test_peers_are_asked_only_for_content_that_this_node_lacks(mirror: RegistryApp) -> None:
@@ -175,6 +206,7 @@ def test_peers_are_asked_only_for_content_that_this_node_lacks(mirror: RegistryA
 def test_a_source_learns_where_a_download_starts(
     mirror: RegistryApp, method: str, headers: dict[str, str], download_start: int | None
 ) -> None:
+    """A peer may serve a download from a file that is still growing. Other requests have no `download_start`."""
     mirror.peers.put(b"layer")
 
     mirror.client().open(blob_path(b"layer"), method=method, headers=headers)
@@ -183,13 +215,14 @@ def test_a_source_learns_where_a_download_starts(
     assert query.download_start == download_start
 
 
-@pytest.mark.parametrize("name", ["", "node-2", "n" * 200])
-def test_a_source_learns_which_mirror_asks_even_if_its_name_is_empty(mirror: RegistryApp, name: str) -> None:
+@pytest.mark.parametrize("name", [pytest.param("", id="empty"), "node-2", pytest.param("n" * 200, id="too long")])
+def test_a_source_learns_the_name_of_the_asking_mirror(mirror: RegistryApp, name: str) -> None:
     mirror.client().get(blob_path(b"a peer's layer"), headers={"Rykte-Forwarded-By": name})
     assert [query.forwarded_by for query in mirror.peers.queries] == [name[:128]]  # a long name is cut
 
 
-def test_if_a_source_can_not_deliver_the_next_one_is_asked_until_none_is_left(mirror: RegistryApp) -> None:
+def test_a_source_that_fails_to_deliver_is_skipped(mirror: RegistryApp) -> None:
+    """The own copy of `shared` is damaged, so the peers' copy is sent. For `lost`, no further source is left."""
     client = mirror.client()
     mirror.peers.put(b"lost", is_gone=True)
     local_copy = mirror.store.put_blob(b"shared")
@@ -213,7 +246,7 @@ def test_a_damaged_blob_gets_a_404_and_is_counted(mirror: RegistryApp) -> None:
 
 
 def test_only_mirrors_get_the_age_of_a_tag(mirror: RegistryApp) -> None:
-    """The age is the time since the registry has confirmed the tag."""
+    """The *age* is the time since the registry has confirmed the tag. Mirrors that disagree prefer the lower age."""
     mirror.tag_rule = make_tag_rule(mirror.store)
     mirror.tag_rule.confirmations.record_confirmation(parse_image_name(IMAGE_NAME), mirror.image.digest, 5.0)
     client = mirror.client()
@@ -226,7 +259,7 @@ def test_only_mirrors_get_the_age_of_a_tag(mirror: RegistryApp) -> None:
 
 
 def test_a_mutable_tag_is_resolved_only_for_other_mirrors(mirror: RegistryApp) -> None:
-    """This node's containerd must ask the registry, but then gets the content by its digest."""
+    """The tag may have moved, so containerd must ask the registry. Other mirrors need our digest in an outage."""
     mirror.tag_rule = make_tag_rule(mirror.store, immutable=MATCHES_NO_TAG)
     client = mirror.client()
     path = "/v2/library/nginx/manifests/"
@@ -247,15 +280,19 @@ def test_a_mutable_tag_is_resolved_only_for_other_mirrors(mirror: RegistryApp) -
         pytest.param("GET", "?ns=docker.io", {}, False, id="GET"),
     ],
 )
-def test_only_containerds_request_for_a_tag_is_watched_as_a_pull(
+def test_only_containerds_stalled_pull_causes_a_check_of_the_registry(
     mirror: RegistryApp, method: str, query: str, headers: dict[str, str], is_registry_checked: bool
 ) -> None:
-    """Other clients have no next host, so their silence after a 404 says nothing about the registry."""
+    """After our 404, containerd asks the registry for the tag, and then comes back for the manifest.
+
+    If it does not come back, the registry may be down, so the mirror *checks* it with a request of its own. Other
+    clients have no next host, so their silence says nothing about the registry.
+    """
     upstream = FakeUpstream()
     mirror.tag_rule = make_tag_rule(mirror.store, immutable=MATCHES_NO_TAG, upstream=upstream)
     response = mirror.client().open(f"/v2/library/nginx/manifests/absent{query}", method=method, headers=headers)
 
-    # If a watched pull makes no progress for a while, the mirror checks the registry.
+    # The client stays away for 10 s, which is long enough for a check.
     upstream.clock.now += 10
     mirror.tag_rule.watcher.update()
     gevent.idle()
@@ -264,7 +301,7 @@ def test_only_containerds_request_for_a_tag_is_watched_as_a_pull(
     assert bool(upstream.checked) is is_registry_checked
 
 
-def test_with_no_resolve_tags_only_digests_are_served(mirror: RegistryApp) -> None:
+def test_the_option_no_resolve_tags_leaves_only_digests_to_be_served(mirror: RegistryApp) -> None:
     client = mirror.client(exclusion=make_admission(resolve_tags=False).exclusion_reason)
 
     assert client.get("/v2/library/nginx/manifests/1.27").status_code == 404
@@ -272,21 +309,26 @@ def test_with_no_resolve_tags_only_digests_are_served(mirror: RegistryApp) -> No
 
 
 def test_an_excluded_name_gets_a_404_and_counts_as_a_bypass(mirror: RegistryApp) -> None:
+    """A *bypass* is a request that the operator's options leave to the registry."""
     client = mirror.client(exclusion=lambda key, _: "private" if key.registry == "private.io" else None)
     response = client.get(blob_path(b"layer one") + "?ns=private.io")
     assert error_code(response) == "BLOB_UNKNOWN"
     assert client.get(blob_path(b"layer one") + "?ns=docker.io").status_code == 200
 
+    # A registry that is not configured shares the label `other`.
     bypass = {"registry": "other", "kind": "blob", "outcome": "bypass", "source": "none"}
     assert mirror.read_metric("rykte_mirror_requests_total", **bypass) == 1
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
 @pytest.mark.parametrize("headers", [{}, FROM_PEER], ids=["containerd", "mirror"])
-def test_a_strict_manifest_is_served_under_no_path_or_name_but_its_blobs_are(
+def test_a_strict_images_manifest_is_refused_under_any_path_or_name(
     mirror: RegistryApp, method: str, headers: dict[str, str]
 ) -> None:
-    """A strict registry must approve each pull, so a client has to get the manifest there."""
+    """A *strict* registry must approve each pull, so a client has to get the manifest there.
+
+    The other blobs are shared.
+    """
     mirror.admission = make_admission(strict=("docker.io/library/",))
     client = mirror.client(exclusion=mirror.admission.exclusion_reason)
     digest = mirror.image.digest

@@ -1,4 +1,11 @@
-"""`FastLayer` (app/registry/views.py) serves requests by digest without Flask, and clients must see no difference."""
+"""`FastLayer` (app/registry/views.py) serves requests by digest without Flask, and clients must see no difference.
+
+Most requests of a pull are a GET or HEAD for a digest, and Flask's routing would cost more time than the mirror's own
+work on them. So this WSGI middleware ("layer" means no image layer here) passes them straight to the `ContentHandler`,
+and leaves the rest to Flask. The tests send the same request both ways, and compare the responses.
+
+The handler has `docker.io/library/nginx:1.27` with the image layer `layer one`, and refuses the registry private.io.
+"""
 
 import random
 from collections.abc import Callable
@@ -98,7 +105,7 @@ def test_the_fast_layer_responds_exactly_as_flask_does(method: str) -> None:
     queries = ("", "?ns=docker.io", "?ns=private.io&x", "?ns=a&ns=b")
     all_requests = list(product([*paths, "/v2/", "/v2", "/", "/x"], queries, HEADERS))
 
-    # There are 7,672 combinations, and a fixed sample of them keeps the test fast.
+    # There are 7,672 combinations, and a sample keeps the test fast. Its seed is the method, so it is repeatable.
     for path, query, headers in random.Random(method).sample(all_requests, 400):
         url = path + query
         assert call_app(fast_layer, method, url, headers) == call_app(flask_app, method, url, headers), (url, headers)
@@ -129,12 +136,12 @@ def test_an_exception_gives_the_same_500_as_in_flask() -> None:
     ],
 )
 def test_only_get_and_head_by_digest_bypass_flask(method: str, path: str, reaches_flask: bool) -> None:
-    passed_on = []
+    requests_to_flask = []
 
     def fake_flask_app(environ: dict[str, Any], _start_response: Any) -> list[bytes]:
-        passed_on.append(environ)
+        requests_to_flask.append(environ)
         return []
 
     call_app(FastLayer(make_handler(Metrics()), fake_flask_app), method, path)
 
-    assert bool(passed_on) == reaches_flask
+    assert bool(requests_to_flask) == reaches_flask

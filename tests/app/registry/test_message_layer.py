@@ -1,6 +1,11 @@
 """`MessageLayer` (app/registry/views.py) passes the *messages* of other mirrors to the service for their path.
 
-A message is a POST request to `<prefix>/<action>`, with a hash of its body. All other requests go to the next app.
+Rykte's nodes, the mirrors, also use the port for images to talk to each other, for example to exchange reports. A
+message is a POST request to `<prefix>/<action>`, with the sender's name and a hash of the body in its headers. This
+WSGI middleware checks the message, and calls the function that is registered for the prefix, the *service*. All other
+requests go to the next app.
+
+`send` passes a request to a layer whose only service is `echo_service`, at `PREFIX`.
 """
 
 import io
@@ -68,16 +73,19 @@ def send(environ: dict[str, Any]) -> Response:
     return Response(status, headers, b"".join(body))
 
 
-def test_a_service_gets_the_senders_plain_address_and_its_response_gets_a_hash() -> None:
+# -- a valid message reaches its service, and an invalid one gets a 400 --
+
+
+def test_a_valid_message_gets_the_services_response_with_a_hash() -> None:
     response = send(make_message(f"{PREFIX}/ask", b"{}"))
 
     assert response.status == "200 OK"
-    assert response.body == b"ask 10.0.0.2 {}"
+    assert response.body == b"ask 10.0.0.2 {}"  # the service has got the address without `::ffff:`
     assert response.headers[CONTENT_DIGEST] == content_digest(response.body)
 
 
 @pytest.mark.parametrize(
-    ("action", "body", "changes", "problem"),
+    ("action", "body", "environ_changes", "problem"),
     [
         pytest.param("bad", b"{}", {}, "the digest is wrong", id="refused by the service"),
         pytest.param("unknown", b"{}", {}, "not in this version", id="refused by the directory"),
@@ -86,10 +94,10 @@ def test_a_service_gets_the_senders_plain_address_and_its_response_gets_a_hash()
         pytest.param("ask", b"{}", {wsgi_key(CONTENT_DIGEST): "sha-256=:AAAA:"}, "Content-Digest", id="wrong hash"),
     ],
 )
-def test_an_invalid_message_gets_a_400_with_the_problem_which_is_logged_too(
-    action: str, body: bytes, changes: dict[str, str], problem: str
+def test_an_invalid_messages_problem_is_in_the_400_and_in_the_log(
+    action: str, body: bytes, environ_changes: dict[str, str], problem: str
 ) -> None:
-    message = make_message(f"{PREFIX}/{action}", body) | changes
+    message = make_message(f"{PREFIX}/{action}", body) | environ_changes
 
     with capture_logs() as logs:
         response = send(message)
@@ -107,6 +115,9 @@ def test_a_message_whose_body_does_not_arrive_gets_a_400() -> None:
 
     assert response.status == "400 Bad Request"
     assert response.body == b"the message did not arrive in time"
+
+
+# -- other requests go to the next app --
 
 
 def test_a_request_that_is_not_from_a_mirror_goes_to_the_next_app() -> None:

@@ -1,14 +1,22 @@
-"""How the registry port counts and logs each request.
+"""How a *mirror*, one Rykte node, counts and logs each request for a manifest or a blob.
 
-A request's *outcome* is a hit, a miss, a bypass (the options leave it to the registry), or refused. Its *source* is
-`local` or `peer`. The fixture `mirror` has the image `docker.io/library/nginx:1.27`, whose first layer is `layer one`.
+Each request adds one to `rykte_mirror_requests_total`, with labels for its registry, its kind (tag, manifest or blob),
+its outcome and its source. The *source* has delivered the content: `local` is the node's own store, and `peer` the
+mirror of another node. The *outcome* is one of these:
+
+- `hit`: a source has the content.
+- `miss`: no source delivers it, so containerd goes on to the registry.
+- `bypass`: the operator's options leave the request to the registry.
+- `refused`: the mirror does not serve it now, and the client is expected to ask again.
+
+The fixture `mirror` has `docker.io/library/nginx:1.27`, whose first layer is `layer one`. Only docker.io is configured
+as a registry. `mirror.peers.put` gives content to the peers, and `FROM_PEER` marks a request as that of `node-2`.
 """
 
 import re
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
-from types import SimpleNamespace
 from typing import Any
 
 import gevent
@@ -39,6 +47,10 @@ def record_request(recorder: RequestRecorder, registry: str, *, is_hit: bool) ->
     RequestRecord(recorder, query, "GET", found).close()
 
 
+def raise_error() -> None:
+    raise ValueError("a bug")
+
+
 def scrape(metrics: Metrics) -> None:
     """Read all metrics, as Prometheus does."""
     list(metrics.registry.collect())
@@ -54,7 +66,7 @@ def test_deferred_calls_keep_their_order_and_run_after_other_greenlets() -> None
     defer(partial(calls.append, "first"))
     defer(partial(calls.append, "second"))
     gevent.spawn(calls.append, "other")
-    gevent.sleep(0)
+    gevent.sleep(0)  # one turn of the event loop, in which the other greenlet must come first
     wait_until_equal("the calls", lambda: calls, ["other", "first", "second"])
 
     defer(partial(calls.append, "third"))
@@ -66,14 +78,16 @@ def test_a_deferred_call_that_fails_does_not_prevent_the_next() -> None:
     defer = DeferredCalls()
 
     defer(partial(calls.append, "first"))
-    defer(partial(int, "no number"))
+    defer(raise_error)
     defer(partial(calls.append, "third"))
 
     wait_until("the first call is made", lambda: calls)
     assert calls == ["first", "third"]
 
 
-# -- the label `registry`, whose values must be few, although clients can name any registry --
+# -- the label `registry` --
+# Clients can name any registry, but Prometheus needs few label values. So a registry counts as `other`, unless it is
+# configured or has had a hit.
 
 
 def test_after_a_miss_only_a_configured_registry_has_its_own_label() -> None:
@@ -82,24 +96,30 @@ def test_after_a_miss_only_a_configured_registry_has_its_own_label() -> None:
 
     record_request(recorder, "docker.io", is_hit=False)
     record_request(recorder, "quay.io", is_hit=False)
-    scrape(metrics)  # before that, even a hit gives no label
+    scrape(metrics)  # so that only the missing hit can explain `other`
 
     assert recorder.registry_label("docker.io") == "docker.io"
     assert recorder.registry_label("quay.io") == "other"
 
 
-def test_after_a_hit_a_registry_gets_its_label_once_prometheus_has_seen_its_series_at_zero() -> None:
+def test_a_new_registry_gets_its_label_only_after_a_scrape() -> None:
+    """Prometheus computes rates between scrapes, so it would lose the requests in a series' first scrape.
+
+    A hit therefore only creates the registry's series, at zero. Requests count as `other` until these have been
+    scraped.
+    """
     metrics = Metrics()
     recorder = RequestRecorder(metrics, ["docker.io"])
 
     record_request(recorder, "quay.io", is_hit=False)  # an earlier miss must not keep it from getting a label
     record_request(recorder, "quay.io", is_hit=True)
     assert recorder.registry_label("quay.io") == "other"
+    # The hit was a local one, but it has created the series for all sources.
     labels = {"registry": "quay.io", "kind": "blob", "outcome": "hit", "source": "peer"}
     assert metrics.registry.get_sample_value("rykte_mirror_requests_total", labels) == 0
 
     scrape(metrics)
-    record_request(recorder, "quay.io", is_hit=False)
+    record_request(recorder, "quay.io", is_hit=False)  # now any request counts under the label
     assert recorder.registry_label("quay.io") == "quay.io"
 
 
@@ -115,27 +135,39 @@ def test_only_the_first_registries_with_a_hit_get_their_own_label() -> None:
         record_request(recorder, registry, is_hit=True)
 
     labels = {recorder.registry_label(registry) for registry in registries}
-    assert 30 < len(labels) < 50  # `_MAX_REGISTRY_LABELS` is 32
+    assert 30 < len(labels) < 50  # about the limit of 32, and far from 1000
     assert "other" in labels
     assert recorder.registry_label("docker.io") == "docker.io"
 
 
-# -- counters --
+# -- metrics: each request is counted once, and its bytes while they flow --
+
+
+class BodyThatReadsMetrics:
+    """Pretends to send five bytes. On the way it reads their count, first as the API and then as Prometheus does."""
+
+    def __init__(self, metrics: Metrics) -> None:
+        self._metrics = metrics
+        self.sent = 0
+        self.count_after_one_byte: float | None = None
+        self.count_after_three_bytes: float | None = None
+
+    def send_to(self, _client: object) -> None:
+        self.sent = 1
+        self.count_after_one_byte = self._metrics.traffic().to_peers
+        self.sent = 3
+        labels = {"source": "local", "to": "peer"}
+        self.count_after_three_bytes = self._metrics.registry.get_sample_value("rykte_sent_bytes_total", labels)
+        self.sent = 5
+
+    def close(self) -> None:
+        pass
 
 
 def test_the_bytes_of_a_running_body_are_counted_at_once_and_only_once() -> None:
+    """A large layer takes minutes, and would show as one spike if it were counted only at its end."""
     metrics = Metrics()
-    body = SimpleNamespace(sent=0, close=lambda: None)
-    readings = []
-
-    def send_and_read_counters(_client: object) -> None:
-        body.sent = 1
-        readings.append(metrics.traffic().to_peers)
-        body.sent = 3
-        readings.append(metrics.registry.get_sample_value("rykte_sent_bytes_total", {"source": "local", "to": "peer"}))
-        body.sent = 5
-
-    body.send_to = send_and_read_counters
+    body = BodyThatReadsMetrics(metrics)
     peers_query = replace(query_for(b"layer"), forwarded_by="n2")
     found = FoundContent("local", Content(LAYER, lambda _span: body))
     recorded_body = RecordedBody(body, RequestRecord(RequestRecorder(metrics, []), peers_query, "GET", found))
@@ -143,16 +175,17 @@ def test_the_bytes_of_a_running_body_are_counted_at_once_and_only_once() -> None
     recorded_body.send_to(None)
     recorded_body.close()
 
-    assert readings == [1, 3]
+    assert body.count_after_one_byte == 1
+    assert body.count_after_three_bytes == 3
     assert metrics.traffic().to_peers == 5
-    assert not metrics.progress_callbacks
+    assert not metrics.progress_callbacks  # the metrics no longer poll the closed body
 
 
 @pytest.mark.parametrize(
     ("peers", "outcome"), [pytest.param((), "refused", id="no peer yet"), pytest.param(("n2",), "hit", id="peer found")]
 )
-def test_a_response_that_ends_early_is_a_hit_only_if_a_peer_was_found(peers: tuple[str, ...], outcome: str) -> None:
-    """Without a peer it counts as refused, since the client will repeat its request."""
+def test_a_broken_response_is_a_hit_only_if_a_peer_was_found(peers: tuple[str, ...], outcome: str) -> None:
+    """A response can begin while the mirror still searches for a peer. If it ends then, the client will ask again."""
     metrics = Metrics()
     query = query_for(b"layer")
     content = Content(LAYER, lambda _span: pytest.fail("opened"), peers=lambda: peers)
@@ -181,6 +214,7 @@ def test_requests_are_counted_by_registry_kind_outcome_and_source(mirror: Regist
 
 
 def test_a_range_beyond_the_end_is_a_hit_because_the_content_exists(mirror: RegistryApp) -> None:
+    """`layer one` has nine bytes, so the response is a 416."""
     mirror.client().get(blob_path(b"layer one"), headers={"Range": "bytes=9-"})
 
     hit = {"registry": "docker.io", "kind": "blob", "outcome": "hit", "source": "local"}
@@ -209,16 +243,18 @@ def test_a_request_counts_as_running_until_its_body_ends(mirror: RegistryApp) ->
     assert mirror.read_metric("rykte_request_latency_seconds_count", **labels, until="last_byte") == 1
 
 
-# -- log lines --
+# -- log lines: each request has one, which says why it has failed or was not served --
 
 
-def test_a_request_ends_and_closes_its_body_if_the_client_leaves_before_the_body(mirror: RegistryApp) -> None:
+def test_a_body_that_the_client_never_reads_is_closed(mirror: RegistryApp) -> None:
     content = mirror.peers.put(b"a peer's layer")
     client = mirror.client()
 
     with capture_logs() as logs:
         app: Any = client.application
-        app(create_environ(blob_path(b"a peer's layer")), lambda *_: None).close()
+        # The test client would begin to read, so call the app as a server does whose client has gone.
+        body = app(create_environ(blob_path(b"a peer's layer")), lambda *_: None)
+        body.close()
 
     assert content.bodies[0].close_calls == 1
     assert mirror.read_metric("rykte_requests_inflight") == 0
@@ -227,7 +263,7 @@ def test_a_request_ends_and_closes_its_body_if_the_client_leaves_before_the_body
     ]
 
 
-def test_a_body_that_ends_early_is_logged_with_the_reason_and_its_bytes_are_counted(mirror: RegistryApp) -> None:
+def test_a_broken_body_is_recorded_with_its_reason_and_bytes(mirror: RegistryApp) -> None:
     mirror.peers.put(b"a peer's layer", breaks_after=4)
     client = mirror.client()
     with capture_logs() as logs:
@@ -261,7 +297,7 @@ def test_hits_are_logged_as_info_and_misses_as_debug(mirror: RegistryApp) -> Non
     assert miss["bytes"] == 0
 
 
-def test_the_log_line_of_a_relayed_body_has_the_peers_and_the_rate(mirror: RegistryApp) -> None:
+def test_the_log_line_names_the_peers_that_have_sent_the_body(mirror: RegistryApp) -> None:
     mirror.peers.put(b"a peer's layer", names=("node-3-a", "node-4-b"))
     client = mirror.client()
     with capture_logs() as logs:
@@ -276,7 +312,7 @@ def test_the_log_line_of_a_relayed_body_has_the_peers_and_the_rate(mirror: Regis
     assert "peer" not in local
 
 
-def log_line_of_refusal(mirror: RegistryApp, method: str, path: str) -> Mapping[str, Any]:
+def log_line_of_unserved_request(mirror: RegistryApp, method: str, path: str) -> Mapping[str, Any]:
     """Send a request to a mirror that resolves no tags, and serves only docker.io without the names with `secret`."""
     admission = make_admission(registries={"docker.io"}, filters=(re.compile("secret"),))
     mirror.tag_rule = make_tag_rule(mirror.store, immutable=MATCHES_NO_TAG)
@@ -296,10 +332,10 @@ def log_line_of_refusal(mirror: RegistryApp, method: str, path: str) -> Mapping[
     ],
     ids=["tag", "filter", "other registry"],
 )
-def test_a_request_that_the_options_leave_to_the_registry_is_logged_as_a_bypass(
+def test_a_request_left_to_the_registry_is_logged_as_a_bypass(
     mirror: RegistryApp, method: str, path: str, reason: str
 ) -> None:
-    line = log_line_of_refusal(mirror, method, path)
+    line = log_line_of_unserved_request(mirror, method, path)
 
     assert line["log_level"] == "info"
     assert line["outcome"] == "bypass"
@@ -319,7 +355,7 @@ def test_a_request_that_the_options_leave_to_the_registry_is_logged_as_a_bypass(
 def test_an_invalid_request_is_logged_with_its_problem(
     mirror: RegistryApp, method: str, path: str, problem: str
 ) -> None:
-    line = log_line_of_refusal(mirror, method, path)
+    line = log_line_of_unserved_request(mirror, method, path)
 
     assert line["log_level"] == "info"
     assert line.get("outcome") != "bypass"

@@ -1,10 +1,19 @@
-"""How the mirror gets a pod's pull secret from containerd, and keeps a request waiting.
+"""How the *mirror*, the Rykte node on containerd's machine, gets a pod's pull secret, and keeps a request waiting.
 
-To check a registry that needs a login, the mirror needs the pod's secret. containerd reveals it only in a login:
+If a pull has failed at the registry, containerd asks the mirror again, at a path that begins with `/last`. The mirror
+may resolve the tag only if the registry is really down, and has not just refused this pod. So it makes a *check*: it
+repeats the request at the registry. For a private image that needs the pod's secret, which containerd reveals only in a
+login:
 
-1. It requests a tag, and gets a 401 with a *challenge*: a login URL with a password, and a random *ticket* in its path.
+1. containerd requests the tag, and gets a 401 with a *challenge*: a login URL with a password, and with a random
+   *ticket* in its path.
 2. It posts the secret to that URL, and gets a *login token*, which it uses for the rest of the pull.
-3. It repeats the request with that token. The ticket leads it to the *decision*, which has checked the registry.
+3. It repeats the request with that token. The ticket in the token leads it to the *decision*: the task that has
+   meanwhile checked the registry, and has prepared the response.
+
+`make_port()` returns a mirror that has the tag. Its registry hangs for the password `hunter2`, and refuses all others.
+So a 200 for the tag shows that the right secret has reached the check. Unless a mirror `is_open`, it demands the
+cluster's token (`TOKEN_HEADERS`) or a login token.
 """
 
 import base64
@@ -31,7 +40,7 @@ from app.source import Kind, Query
 from app.telemetry.metrics import Metrics
 from app.upstream.result import CheckResult
 from lab.fakes.upstream import MIRROR_ADDRESS
-from tests.app.registry.registry_port import ABSENT_DIGEST, IMAGE, TAG, TOKEN, RegistryPort
+from tests.app.registry.registry_port import ABSENT_DIGEST, IMAGE, TAG, TOKEN_HEADERS, RegistryPort
 
 TAG_PATH = "/last/v2/app/manifests/v1?ns=a.test"
 BLOB_PATH = f"/v2/app/blobs/{IMAGE.config.digest}?ns=a.test"
@@ -65,11 +74,11 @@ class LoginPort(RegistryPort):
         super().__init__(is_open=is_open, node_name=node_name)
         self.upstream.result = CheckResult.DENIES
         self.upstream.logins["hunter2"] = CheckResult.SILENT
-        self._token = {} if is_open else TOKEN
+        self._token = {} if is_open else TOKEN_HEADERS
 
     def send(self, path: str, *args: Any, **options: Any) -> Response:
         """Send containerd's request. The arguments are those of `containerd_environ`."""
-        return Response.from_app(self.layer, containerd_environ(path, *args, **options), buffered=True)
+        return Response.from_app(self.wsgi_app, containerd_environ(path, *args, **options), buffered=True)
 
     def challenge(self) -> tuple[str, str]:
         """Request the tag, and return the path at which the mirror wants the secret, and the login's credential."""
@@ -107,8 +116,11 @@ def is_in_memory(password: str) -> bool:
     return any(type(each) is PullSecret and each.password == password for each in gc.get_objects())
 
 
+# -- the login: only the containerd that was challenged can log in, and only once --
+
+
 @pytest.mark.parametrize("is_open", [False, True])
-def test_the_check_gets_the_posted_secret_which_no_log_or_response_shows(make_port: MakePort, is_open: bool) -> None:
+def test_the_posted_secret_reaches_only_the_check(make_port: MakePort, is_open: bool) -> None:
     port = make_port(is_open=is_open)
 
     with capture_logs() as lines:
@@ -120,13 +132,13 @@ def test_the_check_gets_the_posted_secret_which_no_log_or_response_shows(make_po
     assert "hunter2" not in repr((lines, token, response.headers))
 
 
-def test_a_ticket_allows_one_login_from_its_client(make_port: MakePort) -> None:
-    """A login returns a token, so neither a guess, nor another address, nor a repetition may succeed."""
+def test_a_ticket_allows_only_one_login_from_the_challenged_address(make_port: MakePort) -> None:
+    """A login returns a token, so a guessed ticket, another address and a repetition must all fail."""
     port = make_port()
     login_path, credential = port.challenge()
 
     def status_of_login(path: str, *, client: str = "127.0.0.1") -> int:
-        return port.send(path, "POST", SECRET_FORM, client, Authorization=credential).status_code
+        return port.send(path, "POST", SECRET_FORM, client=client, Authorization=credential).status_code
 
     assert status_of_login(f"/login/{'0' * 32}") == 401
     assert status_of_login(login_path, client="10.0.0.9") == 401
@@ -136,7 +148,10 @@ def test_a_ticket_allows_one_login_from_its_client(make_port: MakePort) -> None:
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
 def test_the_url_in_a_pods_error_allows_no_login(make_port: MakePort, method: str) -> None:
-    """The error shows the ticket, and `***` for the password. containerd's own token does allow a login."""
+    """If a login fails, the pod's events show its URL, with the ticket, but with `***` for the password.
+
+    Whoever reads these events must not be able to log in. The cluster's token, which only containerd has, is enough.
+    """
     port = make_port()
     login_path, _ = port.challenge()
     with_hidden_password = "Basic " + base64.b64encode(b"rykte:***").decode()
@@ -144,17 +159,20 @@ def test_the_url_in_a_pods_error_allows_no_login(make_port: MakePort, method: st
     assert port.send(login_path, method).status_code == 401
     for credential in ("", with_hidden_password, "Bearer \xe9"):
         assert port.send(login_path, method, Authorization=credential).status_code == 401, credential
-    assert port.send(login_path, method, **TOKEN).status_code == 200
+    assert port.send(login_path, method, **TOKEN_HEADERS).status_code == 200
+
+
+# -- the login token: it serves one pull, and is useless to anybody else --
 
 
 def test_a_login_token_is_worth_little(make_port: MakePort) -> None:
-    """It does not reveal the cluster's token, and opens nothing from another address, at another node, or later."""
+    """containerd may show the token to others. So it must not contain the cluster's token either."""
     port = make_port()
     token = port.log_in()
 
     def status_with_token(target: LoginPort, *, client: str = "127.0.0.1") -> int:
         status = target.send(BLOB_PATH, client=client, Authorization=token).status_code
-        is_admitted = target.layer.admits(containerd_environ(BLOB_PATH, client=client, Authorization=token))
+        is_admitted = target.wsgi_app.admits(containerd_environ(BLOB_PATH, client=client, Authorization=token))
         assert is_admitted == (status == 200)
         return status
 
@@ -163,15 +181,16 @@ def test_a_login_token_is_worth_little(make_port: MakePort) -> None:
     assert status_with_token(port, client="10.0.0.9") == 401
     assert status_with_token(make_port(node_name="other")) == 401
 
-    port.clock.now += LOGIN_TOKEN_TTL_S - 3600
+    hour_s = 3600
+    port.clock.now += LOGIN_TOKEN_TTL_S - hour_s
     assert status_with_token(port) == 200
 
-    port.clock.now += 3600
+    port.clock.now += hour_s
     assert status_with_token(port) == 401
 
 
-def test_only_one_request_for_the_same_name_gets_the_result_of_a_ticket(make_port: MakePort) -> None:
-    """The others get a 404, and not a 401, since a pull is not challenged again."""
+def test_a_decision_answers_only_one_request_for_the_same_tag(make_port: MakePort) -> None:
+    """Other requests with the token get a 404, and not a 401, since a pull is not challenged twice."""
     port = make_port()
     token = port.log_in()
 
@@ -181,7 +200,8 @@ def test_only_one_request_for_the_same_name_gets_the_result_of_a_ticket(make_por
 
 
 @pytest.mark.parametrize("part", [1, 2, 3], ids=["ticket", "end", "signature"])
-def test_a_login_token_is_refused_if_a_part_is_longer_or_missing(make_port: MakePort, part: int) -> None:
+def test_a_login_token_with_a_changed_part_is_refused(make_port: MakePort, part: int) -> None:
+    """A token is a prefix, its ticket, the time of its end and a signature, with dots between them."""
     port = make_port()
     parts = port.log_in().split(".")
 
@@ -196,14 +216,17 @@ def test_a_login_token_still_works_after_a_restart_of_the_mirror(make_port: Make
 
     restarted = make_port(is_open=is_open)
 
-    assert restarted.layer.admits(containerd_environ(BLOB_PATH, Authorization=token))
+    assert restarted.wsgi_app.admits(containerd_environ(BLOB_PATH, Authorization=token))
     assert restarted.send(BLOB_PATH, Authorization=token).status_code == 200
+
+
+# -- the secret: the mirror asks for it only where that is safe, and drops it soon --
 
 
 @pytest.mark.parametrize("header", ["Via", "Forwarded", "X-Forwarded-For", "Host", "User-Agent"])
 def test_only_a_direct_request_of_containerd_gets_a_challenge(make_port: MakePort, header: str) -> None:
     """These headers show that a request has passed a proxy, names another address, or is not containerd's."""
-    assert make_port().send(TAG_PATH, **TOKEN, **{header: "other"}).status_code == 404
+    assert make_port().send(TAG_PATH, **TOKEN_HEADERS, **{header: "other"}).status_code == 404
 
 
 @pytest.mark.parametrize(
@@ -212,7 +235,7 @@ def test_only_a_direct_request_of_containerd_gets_a_challenge(make_port: MakePor
     ids=["none", "garbled", "oversized"],
 )
 def test_an_unusable_secret_counts_as_none(make_port: MakePort, form: bytes) -> None:
-    """The pod then gets the registry's own error."""
+    """The registry refuses a check without a password. That is no outage, so the pod gets the registry's own error."""
     port = make_port()
 
     assert port.send(TAG_PATH, Authorization=port.log_in(form)).status_code == 404
@@ -224,11 +247,14 @@ def test_no_secret_outlives_its_request(make_port: MakePort) -> None:
     port = make_port()
     port.upstream.logins["brief"] = CheckResult.SILENT
     token = port.log_in(b"password=brief")
-    assert is_in_memory("brief")
+    assert is_in_memory("brief")  # shows that this search can find a secret
     assert port.send(TAG_PATH, Authorization=token).status_code == 200
 
     gevent.idle()
     assert not is_in_memory("brief")
+
+
+# -- `Tickets` alone, with a decision that the test supplies --
 
 
 def post_secret(tickets: Tickets, form: bytes, decide: Callable[[Ticket], OciResponse]) -> None:
@@ -247,7 +273,7 @@ def post_secret(tickets: Tickets, form: bytes, decide: Callable[[Ticket], OciRes
     tickets.log_in(containerd_environ(login_path, "POST", form), access_layer)
 
 
-def test_secrets_have_the_same_id_only_if_user_password_and_identity_token_are_equal() -> None:
+def test_secrets_have_the_same_id_only_if_their_credentials_are_equal() -> None:
     """What a check has proved for one secret also counts for all secrets with its ID."""
     tickets = Tickets()
 
@@ -278,7 +304,7 @@ def test_secrets_have_the_same_id_only_if_user_password_and_identity_token_are_e
     assert with_identity_token.identity_token == "a+b"
 
 
-def test_if_the_client_does_not_come_back_the_decision_ends_and_drops_the_secret() -> None:
+def test_an_abandoned_decision_ends_and_drops_the_secret() -> None:
     tickets = Tickets(return_timeout_s=0.01)
     ended = Event()
 
@@ -298,8 +324,8 @@ def test_if_the_client_does_not_come_back_the_decision_ends_and_drops_the_secret
     assert not is_in_memory("abandoned")
 
 
-def test_a_request_is_redirected_to_itself_until_its_decision_ends() -> None:
-    """The ticket in such a redirect allows no login."""
+def test_a_request_is_redirected_to_itself_while_the_decision_runs() -> None:
+    """A check can take longer than containerd waits for a response, and each redirect restarts containerd's timer."""
     tickets = Tickets(redirect_interval_s=0.01)
     may_decide = Event()
     ticket_ids = []
@@ -311,15 +337,19 @@ def test_a_request_is_redirected_to_itself_until_its_decision_ends() -> None:
 
     path = TAG_PATH
     for _redirect in range(3):
-        location = dict(tickets.respond(QUERY, containerd_environ(path, **TOKEN), decide).headers)["Location"]
+        location = dict(tickets.respond(QUERY, containerd_environ(path, **TOKEN_HEADERS), decide).headers)["Location"]
         path = TAG_PATH.partition("?")[0] + location
     assert path == f"{TAG_PATH}&ticket={ticket_ids[0]}"
-    assert not tickets.is_login(containerd_environ(f"/login/{ticket_ids[0]}", **TOKEN))
+    # A redirect's URL can appear in a pod's events, so its ticket allows no login.
+    assert not tickets.is_login(containerd_environ(f"/login/{ticket_ids[0]}", **TOKEN_HEADERS))
 
     may_decide.set()
     gevent.idle()
     assert tickets.respond(QUERY, containerd_environ(path), decide) == DONE
-    assert len(ticket_ids) == 1
+    assert len(ticket_ids) == 1  # the repeated requests have started no further decision
+
+
+# -- names that the mirror may not serve --
 
 
 @pytest.mark.parametrize("reference", ["v1", str(ABSENT_DIGEST)])
@@ -327,11 +357,12 @@ def test_a_request_is_redirected_to_itself_until_its_decision_ends() -> None:
     ("ns", "status"),
     [
         pytest.param("b.test", 401, id="admitted: challenge"),
-        pytest.param("strict.test", 307, id="strict: hint"),
-        pytest.param("excluded.test", 307, id="excluded: hint"),
+        pytest.param("strict.test", 307, id="strict: declined"),
+        pytest.param("excluded.test", 307, id="excluded: declined"),
     ],
 )
-def test_the_mirror_never_asks_for_the_secret_of_a_name_that_it_may_not_serve(
+def test_only_a_name_that_the_mirror_may_serve_gets_a_challenge(
     make_port: MakePort, reference: str, ns: str, status: int
 ) -> None:
+    """The operator's options keep the tags of the other two registries from the mirror. A 307 declines the request."""
     assert make_port().request(Entry.LAST, f"manifests/{reference}", ns=ns, Host=MIRROR_ADDRESS).status == status

@@ -1,6 +1,11 @@
-"""Flask's routes on the registry port: the version check, the doctor's report, and the errors for all other requests.
+"""Flask's routes on the port at which a *mirror*, one Rykte node, serves images (for these, see test_content.py).
 
-The fixture `mirror` runs each test with and without `FastLayer`. test_content.py has the manifests and blobs.
+Besides manifests and blobs, the port has the OCI spec's *version check* (`GET /v2/`), and a report for `rykte doctor`,
+the command that looks for faults in a cluster's set-up. Any other request gets an error in the spec's JSON format,
+which registry clients can read.
+
+The fixture `mirror` has `docker.io/library/nginx:1.27`, with the layer `layer one`. It runs each test with and without
+`FastLayer`, a shortcut around Flask that must make no difference.
 """
 
 from collections.abc import Mapping
@@ -12,6 +17,8 @@ from structlog.testing import capture_logs
 from app.oci.key import Key
 from app.registry.doctor import DOCTOR_PATH
 from tests.app.registry.registry_app import FROM_PEER, RegistryApp, blob_path, error_code
+
+# -- the version check --
 
 
 def test_the_version_check_can_be_padded_to_more_than_64_kib(mirror: RegistryApp) -> None:
@@ -28,6 +35,9 @@ def test_the_version_check_works_with_and_without_the_final_slash(mirror: Regist
 
     assert response.status_code == 200
     assert response.headers["Docker-Distribution-Api-Version"] == "registry/2.0"
+
+
+# -- errors have the spec's format, also those that Flask itself raises --
 
 
 @pytest.mark.parametrize(
@@ -51,9 +61,8 @@ def test_the_version_check_works_with_and_without_the_final_slash(mirror: Regist
         pytest.param("/_rykte/v1/", 404, "UNSUPPORTED", id="prefix of messages"),
     ],
 )
-def test_a_refusal_is_an_oci_error_and_never_a_redirect_or_html(
-    mirror: RegistryApp, path: str, status: int, code: str
-) -> None:
+def test_each_refusal_is_an_oci_error_in_json(mirror: RegistryApp, path: str, status: int, code: str) -> None:
+    """By default, Flask would respond with HTML, or with a redirect to a similar path."""
     response = mirror.client().get(path)
 
     assert response.status_code == status
@@ -83,6 +92,7 @@ def test_an_exception_is_logged_and_ends_the_request_with_a_500(mirror: Registry
 
 
 def test_unknown_methods_share_one_label_in_flasks_metrics() -> None:
+    """A client can invent any number of methods, and each label value costs memory."""
     mirror = RegistryApp(has_fast_layer=True)
     client = mirror.client()
     for method in ("GET", "AAA", "BBB"):
@@ -98,7 +108,11 @@ def test_unknown_methods_share_one_label_in_flasks_metrics() -> None:
     assert labels == {"GET", "OTHER"}
 
 
-def test_only_the_doctor_and_not_containerd_can_request_a_diagnosis(mirror: RegistryApp) -> None:
+# -- the doctor's report --
+
+
+def test_only_a_request_marked_as_a_mirrors_gets_a_diagnosis(mirror: RegistryApp) -> None:
+    """A pod could make containerd request this path, but can't make it add the header."""
     diagnoses: list[Mapping[str, Any]] = []
 
     def diagnose() -> Mapping[str, Any]:
