@@ -1,3 +1,5 @@
+"""The fixture for tests of the JSON API. fleet.py explains what a fleet is."""
+
 from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any

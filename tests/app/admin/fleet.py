@@ -1,6 +1,14 @@
-"""Asks the API of a `FakeFleet`: the real API of `node-0`, which collects the reports of made-up nodes.
+"""Asks the JSON API of a made-up cluster, a *fleet* (`FakeFleet`).
 
-The nodes are called `node-0`, `node-1` and so on. Each begins with some traffic, one finished pull, and no images.
+Each Rykte node has a JSON API for operators. To describe the whole cluster, the asked node collects a *report* from
+each other node, and merges them. In a fleet, only `node-0` runs that real code. The nodes' reports are plain data,
+which a test can change:
+
+    fleet = fleet_of(3)  # node-0, node-1 and node-2
+    set_report(fleet, node=1, outages=["docker.io"])
+    assert get_json(fleet, "nodes", scope="cluster")["outages"]
+
+Each node begins healthy, with some traffic, one finished pull, and no images.
 """
 
 from collections.abc import Callable
@@ -8,7 +16,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from lab.fakes.admin import FakeFleet
+from app.admin.documents import PullInfo
+from lab.fakes.admin import FakeFleet, fake_pull
 
 FleetOf = Callable[..., FakeFleet]
 WEB = "docker.io/library/web:1"
@@ -23,6 +32,26 @@ def set_report(fleet: FakeFleet, node: int, **fields: object) -> None:
     """Replace these fields in the `StateReport` of the node with this number."""
     mirror = fleet.mirrors[node]
     mirror.state = replace(mirror.state, **fields)
+
+
+def finished_pull(node: str, image: str, **options: Any) -> PullInfo:
+    """Return a made-up pull from the registry that ended a minute ago. `options` are those of `fake_pull`."""
+    return fake_pull(node, image, share=1, **options)
+
+
+def running_pull(node: str, image: str) -> PullInfo:
+    """Return a made-up pull from the registry that has received half of its bytes."""
+    return fake_pull(node, image, share=0.5)
+
+
+def refuse_connections(fleet: FakeFleet, *, node: int) -> None:
+    """Make this node unreachable, although the gossip still lists it as alive."""
+    fleet.mirrors[node].fault = "refuses"
+
+
+def run_old_version(fleet: FakeFleet, *, node: int) -> None:
+    """Make this node respond as a version of Rykte that has no reports."""
+    fleet.mirrors[node].fault = "old"
 
 
 def frozen_clock() -> float:

@@ -1,4 +1,8 @@
-"""A real `NodeStatus`, from which a node makes its reports, on top of fake components."""
+"""One Rykte node as its API sees it: a real `NodeStatus` on top of fake components.
+
+`NodeStatus` reads the node's store, its list of members and so on, and makes documents for operators from them. A test
+changes a fake, for example with `node.store.put_image(…)`, and then looks at `node.status.status()`.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -69,7 +73,7 @@ class ReportingNode:
             directory=self.directory,  # type: ignore[arg-type]
             health=SimpleNamespace(why_not_ready=lambda: why_not_ready),
             keys=SimpleNamespace(gossip_key_count=lambda: gossip_keys),
-            verifier=SimpleNamespace(round_progress=(3, 7)),
+            verifier=SimpleNamespace(round_progress=(3, 7)),  # three of seven blobs are verified
             metrics=self.metrics,
             diagnosis=lambda: self.diagnosis,
             registries=SimpleNamespace(summary=lambda: self.registry_states, errors=dict),

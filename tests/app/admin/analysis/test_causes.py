@@ -1,11 +1,18 @@
-"""Tests for the *cause* of a slow or failed pull: a kind, a headline, sentences of evidence, and perhaps a hint.
+"""Tests for `cause_of`, which tells an operator in plain words why a pull was slow or has failed.
 
-A pull's record has a *part* for each blob, and each part has *segments*: periods in which bytes arrived from peers
-or from the registry. A *failover* is the change to another peer after one has failed, and a *fallback* the change from
-peers to the registry. A *root* is the node that downloads a layer from the registry for the whole cluster.
+A *cause* has a kind, a headline, sentences of evidence, and perhaps a hint. For example, its kind is `unpacking`, and
+its evidence is "Unpacking took 13.0s of 17.0s, after the last byte had arrived."
 
-The pull in question is that of n1, and other pulls serve as a comparison. Times within a pull are seconds since its
-first request for a part. `tests/simulation/test_seeing.py` has the causes that come from real mirrors.
+The input is the record of a pull. A pull resolves its tag, downloads, and unpacks. Its record has a *part* for each
+blob, and each part has *segments*: periods in which bytes arrived from the registry, or from *peers*, which are other
+nodes of the cluster. A *failover* is the change to another peer after one has failed. A *fallback* is the change from
+peers to the registry, for example with the reason `deadline` if they were too slow. If many nodes pull a new layer,
+only one, the *root*, downloads it from the registry, and its *children* copy it. containerd downloads three layers at a
+time, so the others wait for one of these three *slots*.
+
+`_pull([_from_peers("n2", during_s=(0, 4), mb=8)])` is a finished pull on n1 with one layer, of which n2 has sent 8 MB
+in the first four seconds. Such times count from the pull's first request for a part. The pull in question is that of
+n1, and `others` are the cluster's other pulls, which serve as a comparison.
 """
 
 import re
@@ -25,10 +32,12 @@ from app.admin.documents import (
     PullInfo,
     SegmentInfo,
 )
-from lab.fakes.admin import MB, fake_pull
+from lab.fakes.admin import MB
+from tests.app.admin.fleet import finished_pull
 
 #: When a pull begins, unless a test says otherwise.
 BEGAN_AT = 100
+NO_OTHER_PULLS: list[PullInfo] = []
 
 
 def _from_peers(*peers: str, during_s: tuple[float, float], mb: int) -> SegmentInfo:
@@ -43,7 +52,8 @@ def _from_registry(*, during_s: tuple[float, float], mb: int) -> SegmentInfo:
 
 def _with_gap(segment: SegmentInfo, *, seconds: float) -> SegmentInfo:
     """Return the segment with a pause in which no bytes arrived, from its third second on."""
-    return replace(segment, gap=(seconds, 2))
+    begins_at_s = 2
+    return replace(segment, gap=(seconds, begins_at_s))
 
 
 def _pull(
@@ -58,7 +68,7 @@ def _pull(
     blank = PartInfo("", "layer", size=0, received=0, state="complete", requested_s=0, latest_failovers=list(failovers))
     download_s = max(segments[-1].ended_s for segments in layers)
     pull = replace(
-        fake_pull(node, "app", share=1),
+        finished_pull(node, "app"),
         parts=[replace(blank, wait_s=segments[0].began_s, segments=segments) for segments in layers],
         began_at=BEGAN_AT,
         resolving_s=resolving_s,
@@ -85,6 +95,9 @@ def _cause_text(pull: PullInfo, *, others: Sequence[PullInfo] = ()) -> str:
     return " ".join([f"{cause.kind}: {cause.headline}.", *cause.evidence, cause.hint or ""]).strip()
 
 
+# -- all causes --
+
+
 def test_the_docs_list_each_kind_of_cause() -> None:
     page = (Path(__file__).parents[4] / "docs/how-to/watch.md").read_text()
 
@@ -94,40 +107,41 @@ def test_the_docs_list_each_kind_of_cause() -> None:
     assert set(re.findall(r"`(\w+)`", table)) == set(CauseKind)
 
 
-def test_nothing_is_guessed_if_the_mirror_has_missed_the_beginning_of_the_pull() -> None:
-    pull = _pull([_from_peers("n2", during_s=(0, 4), mb=8)], took_s=None)
+def test_a_pull_whose_beginning_was_missed_has_no_cause() -> None:
+    pull = _pull([_from_peers("n2", during_s=(0, 4), mb=8)], took_s=None)  # the total time is unknown
 
-    assert cause_of(pull, []) is None
+    assert cause_of(pull, NO_OTHER_PULLS) is None
 
 
-# -- the longest step of a pull --
+# -- without a fault, the cause is the step that took longest --
 
 
 def test_a_long_unpacking_is_the_cause() -> None:
-    cause = cause_of(_pull([_from_peers("n2", during_s=(0, 4), mb=8)], unpacking_s=13), [])
+    cause = cause_of(_pull([_from_peers("n2", during_s=(0, 4), mb=8)], unpacking_s=13), NO_OTHER_PULLS)
 
     assert cause.kind == "unpacking"
     assert cause.evidence == ["Unpacking took 13.0s of 17.0s, after the last byte had arrived."]
 
 
 def test_a_long_wait_for_the_tag_is_the_cause() -> None:
-    cause = cause_of(_pull([_from_peers("n2", during_s=(0, 4), mb=8)], resolving_s=9), [])
+    cause = cause_of(_pull([_from_peers("n2", during_s=(0, 4), mb=8)], resolving_s=9), NO_OTHER_PULLS)
 
     assert cause.kind == "tag"
     assert cause.evidence == ["Resolving the tag took 9.0s of 13.0s."]
 
 
 def test_a_long_wait_for_the_first_byte_is_the_cause() -> None:
-    cause = cause_of(_pull([_from_peers("n2", during_s=(7, 8), mb=8)]), [])
+    cause = cause_of(_pull([_from_peers("n2", during_s=(7, 8), mb=8)]), NO_OTHER_PULLS)
 
     assert cause.kind == "waiting"
     assert cause.evidence == ["No data arrived for 7.0s of 8.0s.", "The longest wait was for a layer from n2."]
 
 
 def test_the_slowest_sender_is_named_and_parallel_layers_count_once() -> None:
+    """The two layers overlap, so the download takes 20 s and not 21 s."""
     pull = _pull([_from_peers("n2", during_s=(0, 1), mb=40)], [_from_peers("n3", during_s=(0, 20), mb=20)])
 
-    cause = cause_of(pull, [])
+    cause = cause_of(pull, NO_OTHER_PULLS)
 
     assert cause.kind == "peers"
     assert cause.evidence == [
@@ -137,7 +151,8 @@ def test_the_slowest_sender_is_named_and_parallel_layers_count_once() -> None:
     ]
 
 
-def test_a_second_step_is_named_if_the_longest_explains_only_half_of_the_time() -> None:
+def test_a_second_step_of_similar_length_is_named_too() -> None:
+    """The tag takes 6 s, and the wait for data 5 s. A step is named from half of the longest one's time on."""
     pull = _pull([_from_peers("n2", during_s=(5, 6), mb=8)], resolving_s=6)
 
     assert "No data arrived for 5.0s of 12.0s" in _cause_text(pull)
@@ -151,10 +166,13 @@ def test_a_second_step_is_named_if_the_longest_explains_only_half_of_the_time() 
         pytest.param("n2", 3, False, id="on another node"),
     ],
 )
-def test_a_wait_for_a_download_slot_names_the_other_pull_instead_of_the_registry(
+def test_a_wait_for_a_slot_is_blamed_on_the_other_pull(
     node_of_large_pull: str, running_layers: int, is_named: bool
 ) -> None:
-    """From 2.1 on, containerd downloads three layers at a time for all pulls together. Before, each pull has three."""
+    """From 2.1 on, containerd has three slots for all pulls together (`shares_slots`). Before, each pull has three.
+
+    The small pull seems to spend 10 s on its tag, which would point to the registry. In that time, the large pull runs.
+    """
     large = _pull([_from_peers("n3", during_s=(1, 12), mb=50)], node=node_of_large_pull, id="other", image="model:v1")
     large = replace(large, began_at=BEGAN_AT - 12, parts=[replace(large.parts[0], requested_s=1)] * running_layers)
     small = _pull([_from_peers("n2", during_s=(0, 1), mb=2)], resolving_s=10)
@@ -167,10 +185,11 @@ def test_a_wait_for_a_download_slot_names_the_other_pull_instead_of_the_registry
     assert ("registry" in text_with_shared_slots) != is_named
 
 
-# -- failovers --
+# -- a failover is the cause if it has cost much time, and is otherwise only mentioned --
 
 
-def test_a_dead_holder_that_is_tried_again_is_named_once() -> None:
+def test_a_dead_peer_that_is_tried_again_is_named_once() -> None:
+    """The evidence adds up the two later segments: 30 + 34 MB, from second 4 to 20, with two pauses of 2 s."""
     layer = [
         _from_peers("n2", "n3", "n4", during_s=(0, 4), mb=20),
         _from_peers("n2", during_s=(6, 10), mb=30),
@@ -178,7 +197,7 @@ def test_a_dead_holder_that_is_tried_again_is_named_once() -> None:
     ]
     failovers = [Failover("n3", at_s=4, reason="closed"), Failover("n3", at_s=11, reason="refused")]
 
-    cause = cause_of(_pull(layer, failovers=failovers), [])
+    cause = cause_of(_pull(layer, failovers=failovers), NO_OTHER_PULLS)
 
     assert cause.kind == "failover"
     assert cause.evidence == [
@@ -188,10 +207,10 @@ def test_a_dead_holder_that_is_tried_again_is_named_once() -> None:
     ]
 
 
-def test_the_wait_for_a_silent_holder_is_the_cause() -> None:
+def test_the_wait_for_a_silent_peer_is_the_cause() -> None:
     pull = _pull([_from_peers("n2", during_s=(6.1, 8), mb=8)], failovers=[Failover("n3", at_s=6, reason="timeout")])
 
-    cause = cause_of(pull, [])
+    cause = cause_of(pull, NO_OTHER_PULLS)
 
     assert cause.kind == "failover"
     assert cause.evidence == [
@@ -203,7 +222,7 @@ def test_the_wait_for_a_silent_holder_is_the_cause() -> None:
 def test_a_failover_that_costs_nothing_is_named_after_the_cause() -> None:
     pull = _pull([_from_peers("n2", during_s=(0, 10), mb=8)], failovers=[Failover("n3", at_s=0, reason="refused")])
 
-    cause = cause_of(pull, [])
+    cause = cause_of(pull, NO_OTHER_PULLS)
 
     assert cause.kind == "peers"
     assert cause.evidence == [
@@ -218,7 +237,7 @@ def test_a_long_unpacking_comes_before_an_earlier_failover() -> None:
     layer = [_from_peers("n3", during_s=(0, 1), mb=20), _from_peers("n2", during_s=(1, 4), mb=3)]
     pull = _pull(layer, unpacking_s=40, failovers=[Failover("n3", at_s=1, reason="stalled")])
 
-    cause = cause_of(pull, [])
+    cause = cause_of(pull, NO_OTHER_PULLS)
 
     assert cause.kind == "unpacking"
     assert cause.evidence == [
@@ -228,7 +247,8 @@ def test_a_long_unpacking_comes_before_an_earlier_failover() -> None:
     ]
 
 
-def test_a_refused_key_names_both_nodes_because_either_may_have_the_wrong_one() -> None:
+def test_a_refused_key_names_both_nodes() -> None:
+    """Nodes prove to each other that they have the cluster's key, and either of the two may have the wrong one."""
     pull = _pull([_from_peers("n2", during_s=(5, 6), mb=1)], failovers=[Failover("n3", at_s=5, reason="denied")])
 
     assert "n1 and n3 could not authenticate each other" in _cause_text(pull)
@@ -241,15 +261,17 @@ def test_a_refused_key_names_both_nodes_because_either_may_have_the_wrong_one() 
         pytest.param(10, False, id="the registry is slow for n1 too"),
     ],
 )
-def test_a_root_that_received_nothing_is_blamed_only_if_the_registry_serves_its_successor_well(
+def test_a_stuck_root_is_blamed_only_if_the_registry_works_well(
     successors_download_s: float, is_root_blamed: bool
 ) -> None:
+    """If the registry is slow for the root's successor too, the root was not at fault."""
     usual = _earlier(_pull([_from_registry(during_s=(0, 1), mb=8)]))
     # n1 waits 15 s for the root n2, and then takes its place.
     pull = _pull(
         [_from_registry(during_s=(15, 15 + successors_download_s), mb=8)],
         failovers=[Failover("n2", at_s=15, reason="replaced")],
     )
+    # n2 was the first to ask for the layer, and has received no byte of it.
     waiting_layer = PartInfo(
         "", "layer", size=8 * MB, received=0, state="waiting", source="registry", fallback_reason="first", fell_back_s=0
     )
@@ -261,10 +283,10 @@ def test_a_root_that_received_nothing_is_blamed_only_if_the_registry_serves_its_
     assert "registry" in text
 
 
-# -- fallbacks --
+# -- after a fallback, the time is divided fairly between the peers and the registry --
 
 
-def test_a_fallback_does_not_hide_the_failover_that_has_led_to_it() -> None:
+def test_a_failover_is_named_before_the_fallback_that_followed() -> None:
     layer = [_from_peers("n2", during_s=(0, 2), mb=4), _from_registry(during_s=(9, 10), mb=1)]
     pull = _pull(layer, failovers=[Failover("n2", at_s=2, reason="closed")])
 
@@ -274,10 +296,10 @@ def test_a_fallback_does_not_hide_the_failover_that_has_led_to_it() -> None:
     assert text.index("The transfer from n2 to n1 broke off after 2.0s") < text.index("n1 fell back to the registry")
 
 
-def test_the_wait_after_a_fallback_counts_against_the_registry_and_not_the_peers() -> None:
+def test_the_wait_after_a_fallback_counts_against_the_registry() -> None:
     pull = _pull([_from_peers("n2", during_s=(0, 2), mb=4), _from_registry(during_s=(9, 10), mb=1)])
 
-    cause = cause_of(_with_first_part(pull, fallback_reason="deadline", fell_back_s=3), [])
+    cause = cause_of(_with_first_part(pull, fallback_reason="deadline", fell_back_s=3), NO_OTHER_PULLS)
 
     assert cause.evidence == [
         "n1 fell back to the registry after 3.0s (--max-slowdown).",
@@ -295,9 +317,14 @@ def test_the_wait_after_a_fallback_counts_against_the_registry_and_not_the_peers
         pytest.param(1, True, "9.0 MB/s", id="from the first byte, if another pull shares the slots"),
     ],
 )
-def test_the_time_of_the_registry_counts_only_once_a_download_slot_is_surely_free(
+def test_the_registrys_time_begins_when_a_slot_is_surely_free(
     other_layer_ends_s: float, shares_slots: bool, speed: str
 ) -> None:
+    """The layer falls back in second 1, but its 9 MB arrive only from second 9 to 10.
+
+    Until then it may have waited for a slot, which is not the registry's fault. So the speed is 9 MB in 9 s, 2 s or 1
+    s.
+    """
     pull = _pull(
         [_from_registry(during_s=(9, 10), mb=9)],
         [_from_peers("n2", during_s=(0, other_layer_ends_s), mb=1)],
@@ -309,16 +336,14 @@ def test_the_time_of_the_registry_counts_only_once_a_download_slot_is_surely_fre
     assert f"The registry sent 9.0 MB at {speed}" in _cause_text(pull, others=[other_pull])
 
 
-# -- the registry --
+# -- the registry is called slow only at half of its usual speed or less, and only if no other node gets more --
 
 
 @pytest.mark.parametrize(
     ("sender_began_at", "is_named"),
     [pytest.param(BEGAN_AT - 1, True, id="during the wait"), pytest.param(BEGAN_AT - 20, False, id="before the wait")],
 )
-def test_a_wait_for_a_peer_names_the_registry_only_if_that_peer_was_downloading(
-    sender_began_at: float, is_named: bool
-) -> None:
+def test_the_registry_explains_a_wait_for_a_peer_that_was_downloading(sender_began_at: float, is_named: bool) -> None:
     sender = _pull([_from_registry(during_s=(0, 8), mb=16)], node="n2", began_at=sender_began_at)
     pull = _pull([_from_peers("n2", during_s=(7, 8), mb=16)])
 
@@ -339,14 +364,15 @@ def test_a_registry_that_was_faster_in_earlier_pulls_is_called_slow() -> None:
     assert cause.evidence[-1] == "In earlier pulls, the registry sent 8.0 MB/s."
 
 
-def test_a_registry_is_not_called_slow_if_another_node_gets_its_usual_speed_meanwhile() -> None:
+def test_a_registry_that_is_fast_for_another_node_is_not_slow() -> None:
     cause = cause_of(SLOW_FROM_REGISTRY, [_earlier(FAST_FROM_REGISTRY_ON_N2), FAST_FROM_REGISTRY_ON_N2])
 
     assert cause.kind == "registry"
     assert cause.evidence[-1] == "Meanwhile, the registry sent 8.0 MB/s to n2."
 
 
-def test_a_fast_download_that_ended_before_the_slow_one_does_not_clear_the_registry() -> None:
+def test_a_fast_download_that_has_ended_does_not_clear_the_registry() -> None:
+    """n2's second download ends in second 1, and the slow one begins only in second 2."""
     slow = _pull([_from_registry(during_s=(2, 10), mb=8)])
 
     cause = cause_of(slow, [_earlier(FAST_FROM_REGISTRY_ON_N2), FAST_FROM_REGISTRY_ON_N2])
@@ -354,7 +380,8 @@ def test_a_fast_download_that_ended_before_the_slow_one_does_not_clear_the_regis
     assert cause.kind == "slow_registry"
 
 
-def test_a_registry_is_not_called_slow_if_its_downloads_together_have_the_usual_speed() -> None:
+def test_a_registry_with_its_usual_total_speed_is_not_slow() -> None:
+    """Four nodes get 2 MB/s each, which adds up to the usual 8 MB/s."""
     pull, *others = [_pull([_from_registry(during_s=(0, 4), mb=8)], node=node) for node in ("n0", "n1", "n2", "n3")]
 
     cause = cause_of(pull, [_earlier(FAST_FROM_REGISTRY), *others])
@@ -371,9 +398,10 @@ def test_a_registry_is_not_called_slow_if_its_downloads_together_have_the_usual_
         pytest.param(BEGAN_AT + 100, False, id="later"),
     ],
 )
-def test_a_slow_registry_is_named_with_other_images_that_shared_the_uplink(
+def test_another_image_from_the_registry_is_named_if_the_downloads_overlap(
     other_began_at: float, is_named: bool
 ) -> None:
+    """The slow download lasts 8 s. Another one in that time has taken a share of the cluster's link to the registry."""
     other = replace(
         SLOW_FROM_REGISTRY, image="model:v1", digest="other", began_at=other_began_at, from_registry=50 * MB
     )
@@ -394,8 +422,12 @@ def test_a_short_download_is_not_called_slow() -> None:
 @pytest.mark.parametrize(
     ("mb", "is_stall"), [pytest.param(20, True, id="a fast download"), pytest.param(2, False, id="a slow download")]
 )
-def test_a_gap_is_a_stall_of_the_registry_only_in_an_otherwise_fast_download(mb: int, is_stall: bool) -> None:
-    """A slow download always has gaps between its pieces. A node that was fast after a stall proves nothing."""
+def test_only_a_gap_in_a_fast_download_is_a_stall(mb: int, is_stall: bool) -> None:
+    """A slow download always has gaps between its pieces.
+
+    The gap lasts from second 2 to 12. n2 is fast only afterwards, which says nothing about a stall, so n2 is named only
+    as a comparison for the slow download.
+    """
     pull = _pull([_with_gap(_from_registry(during_s=(0, 15), mb=mb), seconds=10)])
     fast_after_the_gap = _pull([_from_registry(during_s=(13, 14), mb=8)], node="n2")
 
@@ -405,7 +437,7 @@ def test_a_gap_is_a_stall_of_the_registry_only_in_an_otherwise_fast_download(mb:
     assert ("to n2" in text) != is_stall
 
 
-def test_a_stall_points_to_the_network_if_the_registry_serves_another_node_meanwhile() -> None:
+def test_a_stall_for_only_one_node_points_to_the_network() -> None:
     pull = _pull([_with_gap(_from_registry(during_s=(0, 15), mb=20), seconds=10)])
     fast_during_the_gap = _pull([_from_registry(during_s=(8, 9), mb=8)], node="n2")
 
@@ -424,9 +456,14 @@ def test_a_stall_points_to_the_network_if_the_registry_serves_another_node_meanw
         pytest.param([(20, 8)], False, id="one small layer"),
     ],
 )
-def test_one_large_layer_from_the_registry_suggests_chunks_to_the_root_and_its_child(
+def test_a_single_large_layer_from_the_registry_suggests_parallel_chunks(
     seconds_and_mb_of_layers: list[tuple[float, int]], has_hint: bool
 ) -> None:
+    """Some registries limit each connection, and containerd can use several for one layer.
+
+    That helps only if one layer of at least 50 MB takes most of the time. The child waits for the root, so both get the
+    hint.
+    """
     root = _pull(*[[_from_registry(during_s=(0, s), mb=mb)] for s, mb in seconds_and_mb_of_layers], node="n2")
     child = _pull(*[[_from_peers("n2", during_s=(0, s), mb=mb)] for s, mb in seconds_and_mb_of_layers])
 
@@ -435,7 +472,7 @@ def test_one_large_layer_from_the_registry_suggests_chunks_to_the_root_and_its_c
     assert (hint in _cause_text(child, others=[root, child])) == has_hint
 
 
-# -- the pulling node itself --
+# -- the pulling node itself is blamed if it is slow with all senders, while other nodes are not --
 
 
 @pytest.mark.parametrize(
@@ -445,9 +482,8 @@ def test_one_large_layer_from_the_registry_suggests_chunks_to_the_root_and_its_c
         pytest.param(_from_peers("n3", during_s=(10, 12), mb=16), False, id="one sender is fast"),
     ],
 )
-def test_a_node_is_called_slow_only_if_all_senders_are_slow_for_it(
-    second_segment: SegmentInfo, is_node_slow: bool
-) -> None:
+def test_a_node_is_slow_only_if_all_its_senders_are_slow(second_segment: SegmentInfo, is_node_slow: bool) -> None:
+    """n2 sends 1 MB/s to n1, but 10 MB/s to n3. So n2 is not slow by itself."""
     pull = _pull([_from_peers("n2", during_s=(0, 10), mb=10), second_segment])
     fast_on_n3 = _pull([_from_peers("n2", during_s=(0, 2), mb=20)], node="n3")
 
@@ -460,9 +496,7 @@ def test_a_node_is_called_slow_only_if_all_senders_are_slow_for_it(
     ("registry_ends_s", "is_node_slow"),
     [pytest.param(20, True, id="the registry is slow too"), pytest.param(11, False, id="the registry is fast")],
 )
-def test_a_node_that_pulls_alone_is_compared_with_earlier_pulls_of_other_nodes(
-    registry_ends_s: float, is_node_slow: bool
-) -> None:
+def test_a_lone_pull_is_compared_with_earlier_pulls_of_other_nodes(registry_ends_s: float, is_node_slow: bool) -> None:
     layer = [_from_peers("n2", during_s=(0, 10), mb=10), _from_registry(during_s=(10, registry_ends_s), mb=10)]
     pull = _with_first_part(_pull(layer, fell_back=True), fallback_reason="deadline")
     fast_from_registry = _pull([_from_registry(during_s=(0, 2), mb=20)], node="n2")
@@ -476,7 +510,7 @@ def test_a_node_that_pulls_alone_is_compared_with_earlier_pulls_of_other_nodes(
 
 @pytest.mark.parametrize("fell_back", [pytest.param(False, id="only peers"), pytest.param(True, id="with a fallback")])
 def test_a_node_is_not_compared_with_itself(fell_back: bool) -> None:
-    """Neither a short burst in its pull nor its own earlier pull shows that the senders are faster for other nodes."""
+    """A short burst in n1's pull, or an earlier pull of n1, does not show that other nodes get more speed."""
     slow_segments = [_from_peers("n2", during_s=(0, 10), mb=10), _from_peers("n3", during_s=(10, 20), mb=10)]
     burst = _from_peers("n4", during_s=(20, 20.9), mb=90)
     pull = _pull([*slow_segments, burst], fell_back=fell_back)
@@ -486,13 +520,14 @@ def test_a_node_is_not_compared_with_itself(fell_back: bool) -> None:
 
 
 def test_a_containerd_that_stops_reading_is_blamed_instead_of_the_senders() -> None:
+    """`unread_s` is the time in which the mirror had bytes ready, and containerd did not take them."""
     pull = _pull([_from_peers("n2", during_s=(0, 11), mb=20)], unread_s=8)
 
     assert _cause_text(pull).startswith("containerd: containerd on n1 stopped reading. For 8.0s of 11.0s")
 
 
-def test_a_pause_after_a_download_from_the_registry_is_no_wait_for_the_peer_that_sends_the_rest() -> None:
-    """This is how a restart of containerd looks."""
+def test_a_pause_after_the_registrys_download_is_not_blamed_on_a_peer() -> None:
+    """This is how a restart of containerd looks: its download stops, and ten seconds later a peer sends the rest."""
     pull = _pull([_from_registry(during_s=(0, 4), mb=10), _from_peers("n2", during_s=(14, 15), mb=20)])
 
     text = _cause_text(pull)
@@ -504,7 +539,7 @@ def test_a_pause_after_a_download_from_the_registry_is_no_wait_for_the_peer_that
 @pytest.mark.parametrize(
     ("gap_s", "is_named"), [pytest.param(10, True, id="long gap"), pytest.param(2, False, id="short gap")]
 )
-def test_a_long_gap_in_a_download_from_a_peer_is_named_instead_of_a_speed(gap_s: float, is_named: bool) -> None:
+def test_a_long_gap_is_named_instead_of_the_peers_speed(gap_s: float, is_named: bool) -> None:
     """Such a gap lies between two attempts, for example, and says nothing about the peer."""
     pull = _pull([_with_gap(_from_peers("n2", during_s=(0, 15), mb=60), seconds=gap_s)])
 
@@ -514,7 +549,8 @@ def test_a_long_gap_in_a_download_from_a_peer_is_named_instead_of_a_speed(gap_s:
     assert ("MB/s" in text) != is_named
 
 
-def test_a_mirror_without_cpu_time_is_blamed_by_its_own_pull_and_by_those_that_copy_from_it() -> None:
+def test_a_mirror_without_cpu_time_is_blamed_in_all_affected_pulls() -> None:
+    """Rykte on n1 has waited 4 s for a CPU (`starved_s`). So n2 only seemed to stall, and n3 had to wait for n1."""
     starved = _pull(
         [_from_peers("n2", during_s=(0, 9), mb=8)], failovers=[Failover("n2", at_s=3, reason="stalled")], starved_s=4
     )
@@ -525,13 +561,13 @@ def test_a_mirror_without_cpu_time_is_blamed_by_its_own_pull_and_by_those_that_c
         assert "n2" not in text
 
 
-# -- failed pulls --
+# -- for a failed pull, the cause suspects only what fits the point at which the pull has stopped --
 
 #: A layer that was left to the registry, which has sent no byte of it.
 UNSENT_LAYER = PartInfo("", "layer", size=0, received=0, state="failed", source="registry")
 
 
-def test_a_failed_pull_suggests_a_full_disk_and_blames_no_sender_that_was_delivering() -> None:
+def test_a_failure_during_a_working_download_suggests_a_full_disk() -> None:
     pull = _pull([_from_peers("n2", during_s=(0, 4), mb=400)], state="failed")
 
     text = _cause_text(_with_first_part(pull, state="failed", source="peers", peers=["n2"]))
@@ -540,13 +576,16 @@ def test_a_failed_pull_suggests_a_full_disk_and_blames_no_sender_that_was_delive
     assert "full disk" in text
 
 
+INDEX_BYTES = 304
+
+
 def _pull_that_fails_at_its_index(*, state: str, received: int) -> PullInfo:
-    pull = _pull([SegmentInfo("registry", began_s=0, ended_s=0.2, bytes=304)], state="failed")
-    return _with_first_part(pull, kind="manifest", size=304, state=state, received=received)
+    pull = _pull([SegmentInfo("registry", began_s=0, ended_s=0.2, bytes=INDEX_BYTES)], state="failed")
+    return _with_first_part(pull, kind="manifest", size=INDEX_BYTES, state=state, received=received)
 
 
 def test_a_failure_after_a_complete_index_suggests_a_missing_platform() -> None:
-    text = _cause_text(_pull_that_fails_at_its_index(state="complete", received=304))
+    text = _cause_text(_pull_that_fails_at_its_index(state="complete", received=INDEX_BYTES))
 
     assert "may lack this node's platform" in text
     assert "transfer" not in text
@@ -567,39 +606,41 @@ def test_a_failure_within_the_index_suggests_the_transfer_or_the_disk() -> None:
         pytest.param(MB, "refuse the blob, or the network", id="others arrive"),
     ],
 )
-def test_the_storage_of_the_registry_is_suspected_only_if_it_has_sent_no_layer_at_all(
-    bytes_of_other_layer: int, suspicion: str
-) -> None:
+def test_a_firewall_is_suspected_only_if_no_layer_has_arrived(bytes_of_other_layer: int, suspicion: str) -> None:
+    """Many registries redirect requests for layers to a storage host, which a firewall may block."""
     other_layer = replace(UNSENT_LAYER, from_registry=bytes_of_other_layer)
     pull = _pull([_from_peers("n2", during_s=(0, 1), mb=1)], state="failed", parts=[UNSENT_LAYER, other_layer])
 
     text = _cause_text(pull)
 
     assert suspicion in text
-    assert " took " not in text
+    assert " took " not in text  # the times of a failed pull explain nothing
 
 
-def test_the_registry_is_not_suspected_of_lacking_a_layer_that_had_no_download_slot() -> None:
+def test_a_layer_without_a_slot_casts_no_suspicion_on_the_registry() -> None:
+    """Three other layers were in all of containerd's slots, so the registry was never asked for this one."""
     layers_in_all_slots = [replace(UNSENT_LAYER, from_registry=MB, received=MB)] * 3
     pull = _pull([_from_peers("n2", during_s=(0, 1), mb=1)], state="failed", parts=[UNSENT_LAYER, *layers_in_all_slots])
 
     assert "lack" not in _cause_text(pull)
 
 
-def test_the_registry_is_not_suspected_if_the_pull_was_cancelled_at_the_moment_of_the_fallback() -> None:
+def test_a_pull_cancelled_at_its_fallback_casts_no_suspicion_on_the_registry() -> None:
+    """The pull ends in second 4, just when the layer is left to the registry."""
     layer = replace(UNSENT_LAYER, requested_s=0, fell_back_s=4)
     pull = _pull([_from_peers("n2", during_s=(0, 4), mb=1)], state="failed", parts=[layer])
 
     assert "registry" not in _cause_text(pull)
 
 
-def test_a_failure_after_a_complete_download_is_one_of_unpacking() -> None:
+def test_a_failure_after_a_complete_download_is_blamed_on_unpacking() -> None:
     pull = _pull([_from_peers("n2", during_s=(0, 1), mb=1)], unpacking_s=0, state="failed")
 
     assert "did not finish unpacking" in _cause_text(pull)
 
 
-def test_a_pull_that_got_only_an_index_has_no_copy_of_the_image_and_has_unpacked_nothing() -> None:
+def test_a_pull_that_got_only_an_index_failed_before_its_first_layer() -> None:
+    """The summary of the *rollout*, which covers the pulls of this image on all nodes, must say the same."""
     pull = _pull(
         [_from_peers("n2", during_s=(0, 1), mb=1)], unpacking_s=2, state="failed", problem="resolved to an index"
     )
@@ -608,4 +649,4 @@ def test_a_pull_that_got_only_an_index_has_no_copy_of_the_image_and_has_unpacked
 
     assert _cause_text(pull) == "no_manifest: The pull failed before its first layer. The pull resolved to an index."
     assert rollout.summary == "n1 did not get the image."
-    assert rollout.cause == cause_of(pull, [])
+    assert rollout.cause == cause_of(pull, NO_OTHER_PULLS)

@@ -1,7 +1,12 @@
 """Tests for `/api/v1/images`, which merges the images of all nodes, and counts the copies of each.
 
-A *copy* is a node that has all parts of the image. The query `last_copies` lists the images with at most one copy.
-An image without a copy is *lost* if one of its layers is on no node, and else only *incomplete*.
+Operators use this list to see which images would vanish with a node. A *copy* is a node that has all blobs of the
+image. The query `last_copies` lists the images with at most one copy. An image without a copy is *lost* if one of its
+layers is on no node. Otherwise it is only *incomplete*, since a pull could still collect the layers from several nodes.
+
+`fleet_of(3)` is a made-up cluster of `node-0` to `node-2`, without images. `fleet.mirrors[1].images` is what `node-1`
+reports, and `held_image` makes up a complete image for such a report. The tests ask `node-0`, whose own blobs are in
+`fleet.store`.
 """
 
 import pytest
@@ -19,7 +24,7 @@ TOP_LAYER = str(Digest.of(b"top"))
 
 @pytest.fixture
 def fleet(fleet_of: FleetOf) -> FakeFleet:
-    """Three nodes with images, in zone-a, zone-b and zone-c."""
+    """Three nodes, in zone-a, zone-b and zone-c. The build of `web` on node-2, and the database, have only one copy."""
     fleet = fleet_of(3)
     web = held_image(WEB)
     database = held_image("quay.io/db:2")
@@ -29,7 +34,7 @@ def fleet(fleet_of: FleetOf) -> FakeFleet:
     return fleet
 
 
-def test_complete_copies_for_the_same_platform_count_together_under_any_name(fleet: FakeFleet) -> None:
+def test_copies_are_grouped_by_their_manifest_and_not_by_name(fleet: FakeFleet) -> None:
     images = get_json(fleet, "images", scope="cluster")["images"]
 
     shown_fields = ("names", "copies", "incomplete", "zones")
@@ -40,7 +45,7 @@ def test_complete_copies_for_the_same_platform_count_together_under_any_name(fle
     ]
 
 
-def test_the_limit_cuts_the_list_of_last_copies_but_not_their_count(fleet: FakeFleet) -> None:
+def test_the_limit_cuts_the_list_but_not_the_counts(fleet: FakeFleet) -> None:
     response = get_json(fleet, "images", scope="cluster", last_copies="true", limit=1)
 
     (image,) = response["images"]
@@ -71,10 +76,10 @@ def test_the_search_takes_names_and_digests_as_people_type_them(
         pytest.param([(BASE_LAYER,), (BASE_LAYER, TOP_LAYER)], True, id="both lack a layer"),
         pytest.param([(BASE_LAYER,), (TOP_LAYER,)], False, id="each has what the other lacks"),
         pytest.param([(), ()], False, id="older mirrors don't say what they lack"),
-        pytest.param([("?",), ("?",)], False, id="forged"),
+        pytest.param([("?",), ("?",)], False, id="the reports name no valid digest"),
     ],
 )
-def test_an_image_without_a_copy_is_lost_if_some_layer_is_on_no_node(
+def test_an_image_is_lost_if_a_layer_is_on_no_node(
     fleet_of: FleetOf, missing_layers_by_node: list[tuple[str, ...]], is_lost: bool
 ) -> None:
     fleet = fleet_of(3)
@@ -91,7 +96,7 @@ def test_an_image_without_a_copy_is_lost_if_some_layer_is_on_no_node(
     assert response["incomplete"] == (0 if is_lost else 1)
 
 
-def test_a_layer_is_not_lost_if_a_node_has_it_for_another_image(fleet_of: FleetOf) -> None:
+def test_a_layer_that_belongs_to_another_image_is_not_lost(fleet_of: FleetOf) -> None:
     fleet = fleet_of(2)
     fleet.store.put_image("quay.io/tool:1", build_image([b"base"]))
     fleet.mirrors[1].images = [replace(held_image(WEB), is_complete=False, missing=(BASE_LAYER,))]
@@ -99,7 +104,8 @@ def test_a_layer_is_not_lost_if_a_node_has_it_for_another_image(fleet_of: FleetO
     assert get_json(fleet, "images", scope="cluster")["lost"] == 0
 
 
-def test_an_index_without_a_manifest_for_the_platform_of_its_node_is_no_last_copy(fleet_of: FleetOf) -> None:
+def test_an_index_without_the_nodes_platform_is_no_last_copy(fleet_of: FleetOf) -> None:
+    """Such a node has never had a usable image, so nothing would vanish with it."""
     fleet = fleet_of(2)
     fleet.mirrors[1].images = [replace(held_image(WEB), is_complete=False, manifest="")]
 

@@ -1,7 +1,13 @@
 """Tests for finding *lost* images: the node has the image, but one of its layers is on no node.
 
-That matters only in an air gap, where no registry can send the layer. A peer whose Bloom filter matches the layer is a
-*candidate*. Filters can match by chance, so the node asks the candidates. `rykte doctor` shows the resulting problem.
+containerd can discard a layer after unpacking it. The image then still runs on this node, but no other node can pull
+it. That matters only in an *air gap*, where no registry can send the layer, and `rykte doctor` then shows it as a
+problem.
+
+The node looks for the layer among its *peers*, the other nodes. Each peer publishes a Bloom filter of its content, and
+a peer whose filter matches the layer is a *candidate*. Filters can match by chance, so the node asks the candidates.
+
+In each test, the node has an image whose layer `base` is missing, and only the registry `reg.test` is in an air gap.
 """
 
 from collections.abc import Mapping
@@ -25,13 +31,15 @@ IMAGE = build_image([b"base", b"web"], own_platform())
 BASE_LAYER = IMAGE.layers[0].digest
 IMAGE_IS_LOST = f"no node offers some layer of {NAME}"
 NO_PROBLEM = ""
+#: In place of an HTTP status, for a peer that does not respond.
+NO_RESPONSE = None
 
 
 @dataclass
 class FakePeers:
     """Responds to the node's HEAD requests for a layer."""
 
-    #: By the peer's name. The default is 404, and a peer with None does not respond.
+    #: By the peer's name. The default is 404, and `NO_RESPONSE` is a timeout.
     http_statuses: dict[str, int | None] = field(default_factory=dict)
     asked_peers: list[str] = field(default_factory=list)
 
@@ -63,6 +71,9 @@ def _find_problem(node: ReportingNode, peers: FakePeers) -> str:
     return OwnLostImages(status, peers).problem  # type: ignore[arg-type]
 
 
+# -- a layer counts as lost only if that is certain, and finding out costs few requests --
+
+
 @pytest.mark.parametrize(
     ("http_statuses", "problem"),
     [
@@ -70,7 +81,7 @@ def _find_problem(node: ReportingNode, peers: FakePeers) -> str:
         pytest.param([404, 404, 404], IMAGE_IS_LOST, id="filters match by chance"),
         pytest.param([404, 200], NO_PROBLEM, id="a peer has it"),
         pytest.param([404, 503], NO_PROBLEM, id="a busy peer may have it"),
-        pytest.param([404, None], NO_PROBLEM, id="a silent peer may have it"),
+        pytest.param([404, NO_RESPONSE], NO_PROBLEM, id="a silent peer may have it"),
     ],
 )
 def test_a_layer_is_lost_if_each_candidate_denies_it(http_statuses: list[int | None], problem: str) -> None:
@@ -81,7 +92,7 @@ def test_a_layer_is_lost_if_each_candidate_denies_it(http_statuses: list[int | N
 
 
 def test_a_layer_with_many_candidates_costs_no_request() -> None:
-    """So many filters don't all match by chance, so some peer surely has the layer."""
+    """More than eight filters don't all match by chance, so some peer surely has the layer."""
     node = _node_without_base_layer()
     peers = _add_candidates(node, http_statuses=[200] * 100)
 
@@ -89,7 +100,7 @@ def test_a_layer_with_many_candidates_costs_no_request() -> None:
     assert peers.asked_peers == []
 
 
-def test_a_layer_of_several_images_costs_one_request_and_each_image_is_named_once() -> None:
+def test_a_layer_of_several_images_costs_only_one_request() -> None:
     node = _node_without_base_layer()
     node.store.put_image(f"reg.test/shop/web@{IMAGE.digest}", IMAGE)  # a second name for the same image
     node.store.put_image("reg.test/tool:2", build_image([b"base", b"tool"], own_platform()))
@@ -100,7 +111,7 @@ def test_a_layer_of_several_images_costs_one_request_and_each_image_is_named_onc
     assert peers.asked_peers == ["peer-0"]
 
 
-def test_nothing_is_lost_while_the_mirror_does_not_yet_know_what_its_peers_have() -> None:
+def test_nothing_is_lost_before_the_peers_filters_have_arrived() -> None:
     node = _node_without_base_layer(why_not_ready="waiting for the peers to report their content")
 
     assert _find_problem(node, FakePeers()) == NO_PROBLEM
@@ -112,7 +123,7 @@ def test_nothing_is_lost_while_the_mirror_does_not_yet_know_what_its_peers_have(
 )
 def test_a_new_peer_whose_filter_has_not_arrived_is_asked_too(http_status: int, problem: str) -> None:
     node = _node_without_base_layer()
-    node.directory.rows[node.peer.name] = FilterStatus(keys=None, age_s=1.0, misses={})
+    node.directory.rows[node.peer.name] = FilterStatus(keys=None, age_s=1.0, misses={})  # no filter yet
 
     assert _find_problem(node, FakePeers({node.peer.name: http_status})) == problem
 
@@ -135,7 +146,7 @@ def test_only_shared_images_in_an_air_gap_count(name: str, options: dict[str, st
     assert peers.asked_peers == []
 
 
-# -- platforms --
+# -- platforms: of an index, a node needs only the *build* that it runs --
 
 COMPLETE_BUILD = build_image([b"whole"], own_platform())
 FOREIGN_BUILD = build_image([b"base"], "plan9/mips")
@@ -161,7 +172,7 @@ COMPATIBLE_INDEX = build_index({COMPATIBLE_PLATFORM: build_image([b"base"], COMP
         pytest.param(FOREIGN_BUILD, NO_PROBLEM, id="foreign manifest"),
     ],
 )
-def test_only_a_layer_of_the_build_that_runs_on_this_node_is_missed(image: TestImage, problem: str) -> None:
+def test_only_the_build_that_this_node_runs_can_be_lost(image: TestImage, problem: str) -> None:
     assert _find_problem(_node_without_base_layer(image), FakePeers()) == problem
 
 
@@ -172,7 +183,7 @@ def test_only_a_layer_of_the_build_that_runs_on_this_node_is_missed(image: TestI
         pytest.param("other.test", (), id="with a registry"),
     ],
 )
-def test_in_an_air_gap_the_report_of_images_also_judges_a_compatible_platform(
+def test_the_report_of_images_judges_a_compatible_build_in_an_air_gap(
     registry_in_air_gap: str, missing_layers: tuple[str, ...]
 ) -> None:
     """The API's list of images is made from that report, and must agree with the doctor."""

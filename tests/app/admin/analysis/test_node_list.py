@@ -1,6 +1,11 @@
-"""Tests for `/api/v1/nodes`, which merges the nodes' reports into their states, their traffic and their outages.
+"""Tests for `/api/v1/nodes`, which shows operators the health, the traffic and the registry outages of all nodes.
 
-A *finding* is a fault that a node's doctor has found. If the fault is that of other nodes, `about` names them.
+With `scope=cluster`, the asked node collects a *report* from each other node, its *peers*, and merges them. A report
+includes *findings*: faults that the node's self-check, its *doctor*, has found. Each is a notice, a warning or an
+error. If the fault is that of other nodes, `about` names them.
+
+`fleet_of(3)` is a made-up cluster of the healthy nodes `node-0` to `node-2`. `set_report` changes what one of them
+reports, and `get_json` asks `node-0`.
 """
 
 import time
@@ -19,7 +24,7 @@ from app.admin.reporting.collector import ReportEntry
 from app.doctor.diagnosis import Finding
 from gossip.membership import Member, MemberState
 from lab.fakes.admin import FakeFleet
-from tests.app.admin.fleet import FleetOf, get_json, set_report
+from tests.app.admin.fleet import FleetOf, get_json, refuse_connections, run_old_version, set_report
 
 
 def _finding(fault: str, text: str = "found", *, about: tuple[str, ...] = ()) -> FindingInfo:
@@ -32,9 +37,9 @@ def test_the_worst_nodes_come_first(fleet_of: FleetOf) -> None:
     set_report(fleet, node=2, findings=[_finding("versions-differ")])  # a warning
     set_report(fleet, node=3, findings=[_finding("hosts-missing")])  # an error
     set_report(fleet, node=4, not_ready="starting")
-    fleet.mirrors[5].fault = "old"
-    fleet.mirrors[6].fault = "refuses"
-    fleet.mirrors[7].fail()
+    run_old_version(fleet, node=5)
+    refuse_connections(fleet, node=6)
+    fleet.mirrors[7].fail()  # the gossip has declared it dead
 
     nodes = get_json(fleet, "nodes", scope="cluster")["nodes"]
 
@@ -50,7 +55,7 @@ def test_the_worst_nodes_come_first(fleet_of: FleetOf) -> None:
     ]
 
 
-# -- sums --
+# -- traffic and outages are summed over the nodes --
 
 
 @pytest.fixture
@@ -65,7 +70,7 @@ def fleet_with_traffic(fleet_of: FleetOf) -> FakeFleet:
 def test_without_the_scope_cluster_no_peer_is_asked(fleet_with_traffic: FakeFleet) -> None:
     response = get_json(fleet_with_traffic, "nodes")
 
-    assert response["traffic"]["saved_share"] == 0.0
+    assert response["traffic"]["saved_share"] == 0.0  # node-0 alone has got all its bytes from the registry
     assert fleet_with_traffic.asked == []
 
 
@@ -76,14 +81,14 @@ def test_the_traffic_is_summed_over_the_nodes(fleet_with_traffic: FakeFleet) -> 
         "to_peers": 300,
         "across_zones": 100,
         "zone_unknown": 0,
-        "saved_share": 0.75,
+        "saved_share": 0.75,  # 300 of 400 bytes have come from peers
     }
 
 
 def test_the_history_sums_the_recent_samples_of_the_same_time(fleet_of: FleetOf) -> None:
     fleet = fleet_of(3)
     now = int(time.time()) // 5 * 5  # all nodes take their samples at multiples of 5 s
-    too_old = Sample(at=now - 4000, from_peers=150, from_registries=0)
+    too_old = Sample(at=now - 4000, from_peers=150, from_registries=0)  # the history covers 1,800 s
     set_report(fleet, node=0, samples=[Sample(at=now - 5, from_peers=0, from_registries=100)])
     set_report(fleet, node=1, samples=[Sample(at=now - 5, from_peers=100, from_registries=0)])
     set_report(fleet, node=2, samples=[too_old, Sample(at=now - 20, from_peers=50, from_registries=0)])
@@ -104,7 +109,8 @@ def test_an_outage_counts_the_nodes_that_report_it(fleet_of: FleetOf) -> None:
     assert outages == [{"registry": "a.test", "nodes": 2, "has_worked": True}]
 
 
-def test_a_report_with_more_outages_than_any_mirror_has_is_not_merged(fleet_of: FleetOf) -> None:
+def test_a_report_with_too_many_outages_is_refused(fleet_of: FleetOf) -> None:
+    """A list in a report may have 1,000 entries. A report that can't be decoded counts as one of another version."""
     fleet = fleet_of(2)
     set_report(fleet, node=1, outages=[f"{number}.test" for number in range(2000)])
 
@@ -117,7 +123,7 @@ def test_a_report_with_more_outages_than_any_mirror_has_is_not_merged(fleet_of: 
 # -- findings about other nodes --
 
 
-def test_a_finding_counts_for_the_node_that_it_is_about_and_not_for_its_reporter(fleet_of: FleetOf) -> None:
+def test_a_finding_is_listed_with_the_node_that_has_the_fault(fleet_of: FleetOf) -> None:
     fleet = fleet_of(4)
     error_about_node_2 = _finding("peer-registry-unreachable", "shut", about=("node-2",))
     notice_about_node_3 = _finding("peer-failed", "", about=("node-3",))
@@ -135,7 +141,7 @@ def test_a_finding_counts_for_the_node_that_it_is_about_and_not_for_its_reporter
     ]
 
 
-def test_at_most_a_hundred_findings_of_one_node_are_repeated_for_others(fleet_of: FleetOf) -> None:
+def test_at_most_100_findings_of_a_node_are_listed_with_others(fleet_of: FleetOf) -> None:
     """With each of 300 findings repeated for 28 nodes, the response would be so large that it had to omit nodes."""
     fleet = fleet_of(30)
     finding = _finding("clock-differs", "x" * 2000, about=tuple(f"node-{number}" for number in range(2, 30)))
@@ -147,7 +153,10 @@ def test_at_most_a_hundred_findings_of_one_node_are_repeated_for_others(fleet_of
     assert sum(len(node["findings"]) for node in nodes if node["node"] != "node-1") == 100
 
 
-def test_a_late_diagnosis_has_advice_for_both_the_command_and_clients_of_the_api() -> None:
+# -- the diagnoses of all nodes, which `/api/v1/doctors` merges in the same way --
+
+
+def test_a_late_diagnosis_says_how_to_wait_longer() -> None:
     entry_without_report: ReportEntry[DiagnosisInfo] = ReportEntry(
         Member("late", "10.0.0.1", 7946, MemberState.ALIVE, {})
     )

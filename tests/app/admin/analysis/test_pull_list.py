@@ -1,36 +1,42 @@
-"""Tests for `/api/v1/pulls`, which lists the pulls in the reports of all nodes, and finds a pull by its id."""
+"""Tests for `/api/v1/pulls`, which lists the image pulls of all nodes, and finds a pull by its id.
+
+Each node records its own pulls. The asked node collects these *reports* from the others, and merges them.
+
+`fleet_of(4)` is a made-up cluster of `node-0` to `node-3`, each of which has finished one pull from the registry.
+`set_report` changes what a node reports, and `get_json` asks `node-0`.
+"""
 
 from msgspec.structs import replace
 
-from lab.fakes.admin import FakeFleet, fake_pull
-from tests.app.admin.fleet import WEB, FleetOf, get_json, set_report
+from lab.fakes.admin import FakeFleet
+from tests.app.admin.fleet import WEB, FleetOf, finished_pull, get_json, refuse_connections, running_pull, set_report
 
 
 def _id_of_finished_pull(fleet: FakeFleet, *, node: int) -> str:
     return fleet.mirrors[node].state.finished[0].id
 
 
-def test_the_list_has_the_oldest_running_and_the_latest_finished_pulls_and_counts_what_it_omits(
+def test_the_limit_keeps_the_oldest_running_and_the_latest_finished_pulls(
     fleet_of: FleetOf,
 ) -> None:
     fleet = fleet_of(4)
     for number in range(4):
-        running = fake_pull(f"node-{number}", f"{WEB}-running", share=0.5)
-        finished = fake_pull(f"node-{number}", f"{WEB}-finished", share=1)
+        running = running_pull(f"node-{number}", f"{WEB}-running")
+        finished = finished_pull(f"node-{number}", f"{WEB}-finished")
         # The higher the number, the older is the running pull, and the more recent the finished one.
         set_report(fleet, node=number, running=[replace(running, began_at=9 - number)])
         set_report(fleet, node=number, finished=[replace(finished, began_at=number)])
-    fleet.mirrors[3].fault = "refuses"
+    refuse_connections(fleet, node=3)  # or its pulls would come first
 
     response = get_json(fleet, "pulls", scope="cluster", limit=2)
 
     assert [pull["node"] for pull in response["running"]] == ["node-2", "node-1"]
     assert [pull["node"] for pull in response["finished"]] == ["node-2", "node-1"]
-    assert response["running_total"] == 3
+    assert response["running_total"] == 3  # includes the pull that the limit has cut off
     assert response["unknown_nodes"] == 1
 
 
-def test_a_single_pull_has_its_cause(fleet_of: FleetOf) -> None:
+def test_a_single_pull_says_what_took_the_most_time(fleet_of: FleetOf) -> None:
     fleet = fleet_of(2)
 
     cause = get_json(fleet, f"pulls/{_id_of_finished_pull(fleet, node=0)}")["cause"]
@@ -50,7 +56,11 @@ def test_an_unknown_id_is_an_error(fleet_of: FleetOf) -> None:
     assert "no node reports a pull 'nope'" in get_json(fleet_of(2), "pulls/nope")["error"]
 
 
-def test_the_error_for_an_unknown_id_says_how_many_reports_are_missing(fleet_of: FleetOf) -> None:
+def test_the_error_for_an_unknown_id_counts_the_missing_reports(fleet_of: FleetOf) -> None:
+    """With `wait=0`, node-0 responds before the two others have reported, so one of them may still know the id.
+
+    A *rollout* is a group of pulls, which the API finds by the id of any of them.
+    """
     response = get_json(fleet_of(3), "rollouts/nope", wait=0)
 
     assert "the reports of 2 of 3 nodes are missing" in response["error"]

@@ -1,7 +1,13 @@
-"""Tests for grouping pulls into *rollouts*, the pulls of one image at about the same time.
+"""Tests for grouping pulls into *rollouts*: the pulls of one image at about the same time, as in a Deployment.
 
-A pull continues a rollout if it begins at most 20 s after the earlier pulls have ended. The API names each rollout by
-the id of its first pull.
+Rykte knows nothing about pods, so it infers rollouts from names and times:
+
+- A pull continues a rollout of its image if it begins at most 20 s after the earlier pulls have ended.
+- A node that pulls the image again begins a new rollout, unless its first pull has failed.
+- A node that has started during a pull has missed the tag. Such a pull joins the latest rollout of its repository.
+
+The API names a rollout by the id of its first pull, and finds it by the id of any of its pulls. In the tests, a made-up
+cluster of four nodes reports the pulls, and the expected rollouts are lists of their ids.
 """
 
 from typing import Any
@@ -12,8 +18,8 @@ from msgspec.structs import replace
 from app.admin.documents import (
     PullInfo,
 )
-from lab.fakes.admin import FakeFleet, fake_pull
-from tests.app.admin.fleet import FleetOf, frozen_clock, get_json, set_report
+from lab.fakes.admin import FakeFleet
+from tests.app.admin.fleet import FleetOf, finished_pull, frozen_clock, get_json, set_report
 
 APP_V1 = "a.test/app:v1"
 APP_V2 = "a.test/app:v2"
@@ -22,8 +28,11 @@ APP_WITHOUT_TAG = "a.test/app"
 
 
 def _pull(pull_id: str, *, node: int, at: float, image: str = APP_V1, seconds: float = 5, **fields: Any) -> PullInfo:
-    """Return a finished pull that downloads for `seconds` from `at` on, and then unpacks for one second."""
-    pull = fake_pull(f"node-{node}", image, share=1)
+    """Return a finished pull that downloads for `seconds` from `at` on, and then unpacks for one second.
+
+    With `resolving_s`, the pull has begun that much earlier than `at`, by resolving its tag.
+    """
+    pull = finished_pull(f"node-{node}", image)
     return replace(pull, id=pull_id, began_at=at, seconds=seconds, unpacking_s=1, **fields)
 
 
@@ -88,9 +97,10 @@ def _fleet_with_pulls(fleet_of: FleetOf, pulls: list[PullInfo]) -> FakeFleet:
         ),
     ],
 )
-def test_all_operations_of_the_api_agree_on_the_rollout_of_each_pull(
+def test_pulls_are_grouped_into_rollouts_by_image_and_time(
     fleet_of: FleetOf, pulls: list[PullInfo], rollouts: list[list[str]]
 ) -> None:
+    """Three endpoints show a pull's rollout, and all must agree."""
     fleet = _fleet_with_pulls(fleet_of, pulls)
     rollout_of = {pull_id: rollout for rollout in rollouts for pull_id in rollout}
 
@@ -105,7 +115,8 @@ def test_all_operations_of_the_api_agree_on_the_rollout_of_each_pull(
         assert {pull["id"] for pull in get_json(fleet, f"rollouts/{pull_id}")["pulls"]} == set(rollout)
 
 
-def test_a_pull_stays_in_its_rollout_if_the_limit_cuts_off_the_earlier_pulls(fleet_of: FleetOf) -> None:
+def test_a_limit_on_the_list_does_not_change_a_pulls_rollout(fleet_of: FleetOf) -> None:
+    """Each pull takes 6 s, so the gaps are 14 s. Only the unlisted `b` connects `c` to `a`."""
     pulls = [_pull("a", node=0, at=100), _pull("b", node=1, at=120), _pull("c", node=2, at=140)]
     fleet = _fleet_with_pulls(fleet_of, pulls)
 

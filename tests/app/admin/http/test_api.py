@@ -1,6 +1,10 @@
-"""Tests for what spans several operations of the JSON API, or needs several kinds of the nodes' reports.
+"""Tests for the parts of the JSON API that combine several endpoints, or several kinds of reports.
 
-Each node has a report on its state, which includes its pulls, and one on its images. The tests ask `node-0`.
+Each Rykte node, or *mirror*, has this API for operators. To describe the cluster, the asked node collects two *reports*
+from each other node, its *peers*: one on the peer's state, which includes its pulls, and one on its images.
+
+`fleet_of(3)` is a made-up cluster of `node-0` to `node-2`, each with one finished pull and no images. A test changes a
+node's state with `set_report`, and its images in `fleet.mirrors[number].images`. `get_json` asks `node-0`.
 """
 
 import pytest
@@ -13,20 +17,23 @@ from app.admin.documents import (
 )
 from app.doctor.diagnosis import Finding
 from gossip.membership import Member, MemberState
-from lab.fakes.admin import FakeFleet, fake_mirror, fake_pull, held_image
-from tests.app.admin.fleet import WEB, FleetOf, frozen_clock, get_json, set_report
+from lab.fakes.admin import FakeFleet, fake_mirror, held_image
+from tests.app.admin.fleet import WEB, FleetOf, finished_pull, frozen_clock, get_json, running_pull, set_report
 
 SHOP = "registry.example/shop/web:2.0"
 REDIS = "docker.io/library/redis:7"
+#: A Unix time in 1970.
+LONG_AGO = 5
 
-# -- peers that report too much, or lie --
+# -- a peer that reports too much, or lies, can't break the API or speak for other nodes --
 
 
 def test_all_kinds_of_reports_share_one_limit_on_memory(fleet_of: FleetOf) -> None:
-    """The limit is 100 MB. The states of 40 peers take 60 MB, and so do their images."""
+    """The limit is 100 MB. The states of 40 peers take 60 MB, and so do their images, so each kind alone would fit."""
     fleet = fleet_of(41, clock=frozen_clock)
     padding = b"x" * 1_500_000  # counts against the limit, although the decoder skips the unknown field
     for peer in fleet.mirrors[1:]:
+        # The peer sends this body for both kinds of reports.
         peer.body = b'{"version":"1","started_at":1,"platform":"p","images":[],"x":"%b"}' % padding
     assert get_json(fleet, "pulls", scope="cluster")["unknown_nodes"] == 0
 
@@ -35,10 +42,12 @@ def test_all_kinds_of_reports_share_one_limit_on_memory(fleet_of: FleetOf) -> No
 
     assert {*images["unknown_states"], *pulls["unknown_states"]} == {"left_out"}
     # Of the 80 reports, 66 fit. When the memory is full, it drops reports until a tenth is free, which leaves 59.
-    assert 14 <= images["unknown_nodes"] + pulls["unknown_nodes"] <= 21
+    dropped_reports = images["unknown_nodes"] + pulls["unknown_nodes"]
+    assert 80 - 66 <= dropped_reports <= 80 - 59
 
 
 def test_a_peer_cannot_push_a_sum_beyond_the_largest_number(fleet_of: FleetOf) -> None:
+    """node-0 adds its own traffic to the peer's, and a larger sum would make the response invalid."""
     fleet = fleet_of(2)
     set_report(fleet, node=1, traffic=Traffic.of(MAX_NUMBER, MAX_NUMBER, MAX_NUMBER, MAX_NUMBER))
 
@@ -47,7 +56,7 @@ def test_a_peer_cannot_push_a_sum_beyond_the_largest_number(fleet_of: FleetOf) -
 
 def test_a_peer_cannot_report_a_pull_in_the_name_of_another_node(fleet_of: FleetOf) -> None:
     fleet = fleet_of(2)
-    set_report(fleet, node=1, running=[fake_pull("node-0", WEB, share=0.5)])
+    set_report(fleet, node=1, running=[running_pull("node-0", WEB)])
 
     (pull,) = get_json(fleet, "pulls", scope="cluster")["running"]
 
@@ -61,8 +70,8 @@ def test_a_peer_cannot_count_as_two_copies_of_an_image(fleet_of: FleetOf) -> Non
     assert get_json(fleet, "images", scope="cluster")["images"][0]["copies"] == 1
 
 
-def test_a_name_that_is_not_utf_8_breaks_no_response_and_no_report(fleet_of: FleetOf) -> None:
-    """The gossip allows any bytes in the name of a member."""
+def test_invalid_utf_8_in_a_nodes_name_becomes_a_question_mark(fleet_of: FleetOf) -> None:
+    """The gossip, by which nodes learn of each other, allows any bytes in a name. JSON does not."""
     fleet = fleet_of(3)
     name = b"odd\xff".decode(errors="surrogateescape")
     fleet.mirrors[2].member = Member(name, "10.9.9.9", 7946, MemberState.FAILED, {"http": "7950"})
@@ -76,18 +85,18 @@ def test_a_name_that_is_not_utf_8_breaks_no_response_and_no_report(fleet_of: Fle
     assert members[2]["name"] == "odd?"
 
 
-# -- what `explain` takes from the reports --
+# -- `explain` predicts a pull of an image, and adds what the reports say about that image --
 
 
 @pytest.mark.parametrize("failing_node", [pytest.param(0, id="own report"), pytest.param(2, id="a peer's report")])
-def test_explain_names_a_recent_failure_and_an_outage_on_any_node(fleet_of: FleetOf, failing_node: int) -> None:
+def test_explain_names_a_recent_failure_on_any_node(fleet_of: FleetOf, failing_node: int) -> None:
     fleet = fleet_of(4)
-    success = fake_pull("any", WEB, share=1)
+    success = finished_pull("any", WEB)
     failure = replace(success, state="failed", began_at=success.began_at - 1, problem="had no secret")
     set_report(fleet, node=failing_node, finished=[failure], outages=["docker.io"])
     # These two failures don't count: a later pull has followed the first, and the second is old.
     set_report(fleet, node=1, finished=[success, failure])
-    set_report(fleet, node=3, finished=[replace(failure, began_at=5)])
+    set_report(fleet, node=3, finished=[replace(failure, began_at=LONG_AGO)])
 
     for_node = get_json(fleet, "explain", image="web:1", scope="node")
     for_cluster = get_json(fleet, "explain", image="web:1", scope="cluster")
@@ -101,9 +110,9 @@ def test_explain_names_a_recent_failure_and_an_outage_on_any_node(fleet_of: Flee
 
 
 def test_explain_names_a_pull_that_failed_during_its_download(fleet_of: FleetOf) -> None:
-    """Such a pull has got a digest, and so its record has no `problem`."""
+    """A pull's record has a `problem` only after a failure before the download, so `explain` has its own words."""
     fleet = fleet_of(2)
-    set_report(fleet, node=1, finished=[replace(fake_pull("any", WEB, share=1), state="failed")])
+    set_report(fleet, node=1, finished=[replace(finished_pull("any", WEB), state="failed")])
 
     assert "on node-1 failed. It broke off" in get_json(fleet, "explain", image="web:1")["summary"]
 
@@ -123,9 +132,10 @@ def test_explain_names_a_pull_that_failed_during_its_download(fleet_of: FleetOf)
         pytest.param("shop/web:2.0", "no name/shop/web:2.0", False, id="a peer reports nonsense"),
     ],
 )
-def test_explain_suggests_a_full_name_if_a_short_name_has_no_holder(
+def test_explain_suggests_a_similar_image_for_an_unknown_short_name(
     fleet_of: FleetOf, scope: str, typed_name: str, name_on_peer: str, is_suggested: bool
 ) -> None:
+    """A name without a registry means Docker Hub, but the user may have meant an image from elsewhere."""
     fleet = fleet_of(3)
     fleet.mirrors[2].images = [held_image(name_on_peer)]
 
@@ -144,7 +154,7 @@ def test_explain_suggests_a_full_name_if_a_short_name_has_no_holder(
         pytest.param({"strict_registry": "registry.example"}, id="strict"),
     ],
 )
-def test_explain_suggests_no_excluded_name_although_a_report_has_it(options: dict[str, str], holder: int) -> None:
+def test_explain_suggests_no_image_that_an_option_keeps_from_sharing(options: dict[str, str], holder: int) -> None:
     fleet = FakeFleet([fake_mirror(0), fake_mirror(1)], **options)
     fleet.mirrors[holder].images = [held_image(SHOP), held_image("open.example/shop/web:2.0")]
 
@@ -155,7 +165,7 @@ def test_explain_suggests_no_excluded_name_although_a_report_has_it(options: dic
     assert "registry.example" not in summary
 
 
-# -- the search --
+# -- the search `q` works alike for images and pulls --
 
 
 @pytest.mark.parametrize(
@@ -165,8 +175,8 @@ def test_the_same_search_finds_an_image_and_its_pull(fleet_of: FleetOf, search: 
     fleet = fleet_of(2)
     fleet.mirrors[1].images = [held_image(REDIS), held_image(WEB)]
     # Without the search, this pull would be beyond the limit.
-    old_pull = replace(fake_pull("node-1", REDIS, share=1), began_at=5)
-    set_report(fleet, node=1, finished=[old_pull], running=[fake_pull("node-1", WEB, share=0.5)])
+    old_pull = replace(finished_pull("node-1", REDIS), began_at=LONG_AGO)
+    set_report(fleet, node=1, finished=[old_pull], running=[running_pull("node-1", WEB)])
 
     images = get_json(fleet, "images", scope="cluster", q=search)
     pulls = get_json(fleet, "pulls", scope="cluster", q=search, limit=1)
@@ -176,10 +186,11 @@ def test_the_same_search_finds_an_image_and_its_pull(fleet_of: FleetOf, search: 
     assert pulls["running_total"] == 0
 
 
-def test_a_search_for_a_tag_also_finds_the_pull_whose_mirror_has_missed_that_tag(fleet_of: FleetOf) -> None:
+def test_a_search_for_a_tag_also_finds_pulls_with_an_unknown_tag(fleet_of: FleetOf) -> None:
+    """A mirror that starts during a pull learns only the repository. Its pull is found along with that of node-0."""
     fleet = fleet_of(2)
-    pull_without_tag = replace(fake_pull("node-1", REDIS, share=1), image="docker.io/library/redis")
-    set_report(fleet, node=0, finished=[fake_pull("node-0", REDIS, share=1)])
+    pull_without_tag = replace(finished_pull("node-1", REDIS), image="docker.io/library/redis")
+    set_report(fleet, node=0, finished=[finished_pull("node-0", REDIS)])
     set_report(fleet, node=1, finished=[pull_without_tag])
 
     pulls = get_json(fleet, "pulls", scope="cluster", q="redis:7")

@@ -1,6 +1,10 @@
-"""Tests for the app of the metrics port: metrics, health checks, and who may use the JSON API.
+"""Tests for the app of a node's metrics port: metrics, health checks, and who may use the JSON API.
 
-Every pod can reach this port. The JSON API names images and has no login, so it serves only clients on the node itself.
+Every pod can reach this port, since Prometheus and the kubelet need it. The JSON API names images and has no login, so
+it serves only clients on the node itself. Operators reach it by a port forward, which `kubectl rykte` sets up. The
+node's other port, the *registry port*, serves images and is not tested here.
+
+`fake_cluster(nodes=1)` supplies the API with a made-up node. By default, requests come from the node itself.
 """
 
 from collections.abc import Callable
@@ -78,6 +82,7 @@ def test_each_format_of_the_metrics_is_rendered_at_most_once_per_second() -> Non
         metrics.gossip_events.labels("joined").inc()
         return client.get("/metrics", headers={"Accept": accept}).text
 
+    # Both formats use the same app, so the second round also shows that each format has a cache of its own.
     for media_type in ("", "application/openmetrics-text"):
         first = change_and_get_metrics(now=0.0, accept=f"{media_type};version=1.0.0")
         assert change_and_get_metrics(now=0.9, accept=f"{media_type};version=1.0.1") == first
@@ -134,7 +139,7 @@ def test_an_invalid_parameter_gets_400_with_the_reason(client: FlaskClient, targ
     "path",
     ["/static/nope", "/static/../views.py", "/v2/", "/api/v1/", "/api/v1/nope", "/metrics/x", "/_rykte/v1/directory/x"],
 )
-def test_unknown_paths_and_those_of_the_registry_port_get_404(client: FlaskClient, path: str) -> None:
+def test_unknown_paths_get_404(client: FlaskClient, path: str) -> None:
     response = client.get(path)
 
     assert response.status_code == 404
@@ -186,6 +191,7 @@ def test_a_client_on_the_node_gets_all_paths(client: FlaskClient, client_ip: str
         pytest.param("10.0.0.2", "10.0.0.1", id="IPv4"),
         pytest.param("fd00::2", "fd00::1", id="IPv6"),
         pytest.param("::ffff:10.0.0.2", "::ffff:10.0.0.1", id="IPv4, mapped to IPv6"),
+        # Istio's sidecar forwards other pods' requests from this special loopback address.
         pytest.param("127.0.0.6", "10.0.0.1", id="through Istio's sidecar"),
         pytest.param("::ffff:127.0.0.6", "::ffff:10.0.0.1", id="through Istio's sidecar, mapped to IPv6"),
     ],
@@ -225,9 +231,8 @@ def test_each_response_forbids_inline_scripts_other_origins_and_frames(client: F
 @pytest.mark.parametrize(
     ("site", "status"), [("none", 200), ("same-origin", 200), ("same-site", 403), ("cross-site", 403)]
 )
-def test_a_page_of_another_site_or_port_cannot_make_the_node_ask_its_peers(
-    client: FlaskClient, site: str, status: int
-) -> None:
+def test_the_api_refuses_requests_from_pages_of_other_origins(client: FlaskClient, site: str, status: int) -> None:
+    """The browser names the page's origin in `Sec-Fetch-Site`. Each such request could make the node ask all others."""
     assert client.get("/api/v1/nodes", headers={"Sec-Fetch-Site": site}).status_code == status
 
 

@@ -1,4 +1,9 @@
-"""Tests for the limits on the JSON documents that peers send, and on the API's responses that are made from them."""
+"""Tests for the limits on the JSON documents that a node receives, and on the API's responses that are made from them.
+
+To answer an operator, a node collects reports from all other nodes. A faulty or hostile node could send a huge report,
+and exhaust the memory of the asked node or of the operator's client. So `read_document` cuts long strings and refuses
+too many values, and `fit_response` leaves out list entries until a response is small enough.
+"""
 
 from dataclasses import replace
 
@@ -25,6 +30,9 @@ def _document_with_string_everywhere(text: str) -> Example:
     return Example(text=text, texts=["short", text], pairs={text: (text,)}, children=[Example(text=text)])
 
 
+# -- documents from other nodes --
+
+
 @pytest.mark.parametrize(
     ("sent", "kept"),
     [
@@ -45,6 +53,9 @@ def test_a_document_with_too_many_small_values_is_refused() -> None:
         read_document(body, Example)
 
 
+# -- responses of the API --
+
+#: As JSON, this has about 1,000 bytes, of which the two long strings take 900.
 LARGE_RESPONSE = Example(text="kept", texts=["bb", "x" * 500, "a"], children=[Example(text="x" * 400), Example()])
 
 
@@ -55,7 +66,7 @@ def test_a_response_that_fits_stays_whole() -> None:
     assert left_out_count == 0
 
 
-def test_too_large_a_response_loses_the_largest_entries_of_any_list_and_keeps_the_order_of_the_rest() -> None:
+def test_an_oversized_response_loses_its_largest_list_entries() -> None:
     response, left_out_count = fit_response(LARGE_RESPONSE, max_bytes=200)
 
     assert response == Example(text="kept", texts=["bb", "a"], children=[Example()])

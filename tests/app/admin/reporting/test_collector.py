@@ -1,7 +1,15 @@
-"""Tests for the collector, which asks all nodes for one kind of report while a client uses the API.
+"""Tests for the collector, which gathers one kind of report from all nodes while an operator uses the API.
 
-It keeps the reports, and renews those that are too old. For a node without a report, a `NodeState` says why it is
-missing. The report in these tests is just a number, and a node whose number is above 0 counts as busy.
+An operator asks one node about the whole cluster, perhaps every second. That node's collector then asks all others, its
+*peers*, for their reports. To keep this cheap among thousands of nodes, it keeps the reports, renews only those that
+are too old, and sends at most about 200 requests a second to idle nodes. For a node without a report, a `NodeState`
+says why the report is missing.
+
+The fixture `cluster` has `node-0`, which collects, and the peers `node-1` and `node-2`. A report is just a number, by
+default 0, and a node with a higher number counts as *busy*. A report is fresh for 0.5 s. `cluster.collect()` first lets
+one second pass, so it normally asks both peers again. It returns, for example:
+
+    {"node-0": 0, "node-1": NodeState.UNREACHABLE, "node-2": 7}
 """
 
 from collections import Counter
@@ -115,7 +123,7 @@ def _let_others_run(*, turns: int) -> None:
         let_others_run()
 
 
-# -- when nodes are asked --
+# -- nodes are asked only on demand, and no more often than needed --
 
 
 def test_peers_are_asked_only_when_a_client_wants_their_reports(cluster: Cluster) -> None:
@@ -126,7 +134,7 @@ def test_peers_are_asked_only_when_a_client_wants_their_reports(cluster: Cluster
     cluster.clock.now += 100
     gevent.idle()
 
-    assert cluster.request_count == 2
+    assert cluster.request_count == 2  # one for each peer, and none in the 100 s without a client
 
 
 def test_a_fresh_report_is_not_requested_again(cluster: Cluster) -> None:
@@ -141,7 +149,7 @@ def test_a_fresh_report_is_not_requested_again(cluster: Cluster) -> None:
     assert cluster.request_count == 2
 
 
-def test_a_node_whose_report_is_unchanged_responds_with_an_empty_body(cluster: Cluster) -> None:
+def test_an_unchanged_report_is_sent_as_an_empty_body(cluster: Cluster) -> None:
     cluster.collect()
     cluster.numbers["node-2"] = 8
 
@@ -150,12 +158,14 @@ def test_a_node_whose_report_is_unchanged_responds_with_an_empty_body(cluster: C
 
 
 def test_the_own_report_is_not_the_version_for_peers(cluster: Cluster) -> None:
+    """A report `for_peer` leaves out the images that the node must not share, but its own operator may see them."""
     cluster.collect()
 
     assert cluster.collector.own_entry().report == NumberReport(0, for_peer=False)
 
 
-def test_among_a_thousand_nodes_the_busy_are_asked_each_time_and_the_idle_every_five_seconds(cluster: Cluster) -> None:
+def test_in_a_large_cluster_idle_nodes_are_asked_less_often(cluster: Cluster) -> None:
+    """At 200 requests a second, a round through 1,000 idle nodes takes 5 s. The busy node is asked each time."""
     cluster.resize(node_count=1000)
     cluster.numbers["node-7"] = 1
     cluster.collect()
@@ -167,18 +177,18 @@ def test_among_a_thousand_nodes_the_busy_are_asked_each_time_and_the_idle_every_
     assert len(cluster.responses) == 999
 
 
-def test_repeated_calls_send_one_request_to_each_peer_and_only_64_at_a_time(cluster: Cluster) -> None:
+def test_each_peer_gets_one_request_and_at_most_64_run_at_once(cluster: Cluster) -> None:
     cluster.resize(node_count=300)
     cluster.peers_may_respond.clear()
 
     for _ in range(3):
         assert cluster.collect(after_s=10, wait_s=0)["node-299"] is NodeState.PENDING
-        _let_others_run(turns=100)
+        _let_others_run(turns=100)  # enough to start more than 64 requests
     assert cluster.request_count == 64
 
     cluster.peers_may_respond.set()
     assert set(cluster.collect(after_s=0).values()) == {0}
-    assert cluster.request_count == 299
+    assert cluster.request_count == 299  # all nodes but node-0, in spite of four calls
 
 
 def test_other_work_runs_between_requests(cluster: Cluster) -> None:
@@ -188,10 +198,10 @@ def test_other_work_runs_between_requests(cluster: Cluster) -> None:
     cluster.collect(wait_s=0)
     _let_others_run(turns=10)
 
-    assert 0 < cluster.request_count <= 20
+    assert 0 < cluster.request_count <= 20  # at most two in each turn, of 299
 
 
-# -- nodes without a report --
+# -- a node without a report has a state instead, and delays no response twice --
 
 
 @pytest.mark.parametrize(
@@ -206,7 +216,7 @@ def test_other_work_runs_between_requests(cluster: Cluster) -> None:
         pytest.param(b'{"x":' + b"[" * 50_000, NodeState.OTHER_VERSION, id="nested too deeply"),
     ],
 )
-def test_a_state_replaces_the_old_report_of_a_node_until_it_reports_again(
+def test_a_fault_replaces_a_nodes_old_report_by_a_state(
     cluster: Cluster, fault: PeerError | bytes, state: NodeState
 ) -> None:
     cluster.collect()
@@ -220,6 +230,7 @@ def test_a_state_replaces_the_old_report_of_a_node_until_it_reports_again(
 
 
 def test_nobody_waits_for_a_node_that_has_been_unreachable(cluster: Cluster) -> None:
+    """The requests now hang, so the test would time out if `collect` waited for them."""
     cluster.faults = {"node-1": TIMEOUT, "node-2": TIMEOUT}
     cluster.collect()
     cluster.peers_may_respond.clear()
@@ -239,14 +250,17 @@ def test_a_late_report_does_not_change_an_earlier_result(cluster: Cluster) -> No
     assert early_entry_of_node_1.state == NodeState.PENDING
 
 
-# -- which members count. A mirror is a new member after each start, whose time is in the tag `since` --
+# -- which members count --
+# The collector takes the nodes from the gossip's list of *members*. Each start of Rykte on a node is a new member, with
+# its time in the tag `since`, and ended members stay in the list for a while. A node must still be listed only once.
 
 
 def _earlier_start(member: Member, state: MemberState, **fields: str) -> Member:
     return replace(member, name=f"{member.name} {state}", state=state, tags={**member.tags, "since": "0"}, **fields)
 
 
-def test_each_node_is_listed_once_with_its_latest_start_unless_it_has_left(cluster: Cluster) -> None:
+def test_each_node_is_listed_once_with_its_latest_start(cluster: Cluster) -> None:
+    """A node that has left in order is not listed at all, and neither is a member that does not run Rykte."""
     node_0, node_1, node_2 = cluster.member_list
     failed_node_3 = replace(fake_mirror(3).member, state=MemberState.FAILED)
     left_node_4 = replace(fake_mirror(4).member, state=MemberState.LEFT)
@@ -265,13 +279,11 @@ def test_each_node_is_listed_once_with_its_latest_start_unless_it_has_left(clust
 
     assert [entry.member.name for entry in entries] == ["member-0", "member-1", "member-2", "member-3"]
     assert entries[3].state == NodeState.FAILED
-    assert cluster.request_count == 2
+    assert cluster.request_count == 2  # the failed node is not asked
 
 
 @pytest.mark.parametrize("state", [MemberState.FAILED, MemberState.LEFT])
-def test_a_running_mirror_is_not_hidden_by_an_ended_start_with_a_later_time(
-    cluster: Cluster, state: MemberState
-) -> None:
+def test_a_running_member_wins_over_an_ended_one_with_a_later_time(cluster: Cluster, state: MemberState) -> None:
     """That happens if the node's clock was set back between the two starts."""
     running = cluster.member_list[1]
     cluster.member_list.append(replace(running, name="before", state=state, tags={**running.tags, "since": "9"}))
@@ -279,7 +291,7 @@ def test_a_running_mirror_is_not_hidden_by_an_ended_start_with_a_later_time(
     assert cluster.collect() == {"node-0": 0, "node-1": 0, "node-2": 0}
 
 
-# -- memory --
+# -- memory: a report that does not fit is left out --
 
 
 def _report_with_padding(*, value_count: int) -> bytes:
@@ -308,9 +320,10 @@ def test_memory_is_bounded(cluster: Cluster, large_report: bytes) -> None:
     ("max_bytes", "value_count"),
     [pytest.param(1000, 100, id="no room in memory"), pytest.param(10**9, MAX_VALUES, id="too many values")],
 )
-def test_a_node_whose_report_was_too_large_is_asked_again_only_after_a_minute(
+def test_an_oversized_report_is_requested_again_only_after_a_minute(
     cluster: Cluster, max_bytes: int, value_count: int
 ) -> None:
+    """The node's next report would most likely be as large."""
     cluster.memory.max_bytes = max_bytes
     cluster.faults["node-1"] = _report_with_padding(value_count=value_count)
     cluster.collect()
@@ -325,7 +338,8 @@ def test_a_node_whose_report_was_too_large_is_asked_again_only_after_a_minute(
 # -- responding to the collector of a peer --
 
 
-def test_only_one_report_is_made_at_a_time_however_many_peers_ask(cluster: Cluster) -> None:
+def test_only_one_report_is_made_at_a_time(cluster: Cluster) -> None:
+    """Making a report takes memory, and many peers may ask at once."""
     steps: list[str] = []
 
     def make_report_slowly(_max_finished: int, for_peer: bool) -> NumberReport:

@@ -1,7 +1,12 @@
-"""Tests for turning the mirror's record of a pull into the document that the API shows.
+"""Tests for `describe`, which turns a node's record of a pull into the document that its API shows.
 
-The test plays containerd, and pulls an image with three layers of 10 MB. The document has a *part* for each blob: the
-manifest, the config, and then the layers.
+The node's *mirror* follows each pull by containerd's requests and by the blobs in containerd's store. The document adds
+what operators want to know, such as the speed and the remaining time. It has a *part* for each blob: the manifest, the
+config, and then the layers. Bytes come from the registry, or from *peers*, which are other nodes.
+
+The test plays containerd through the fixture `node`, with a fake clock. `node.begin_pull()` gets the manifest and the
+config of an image with three layers of 10 MB. `request` asks the mirror for a layer, `set_progress` says how many of
+its bytes have arrived, and `commit` completes it.
 """
 
 import msgspec
@@ -31,7 +36,7 @@ def _describe_latest_pull(node: PullingNode) -> PullInfo:
     return describe(pulls[-1], "node-1", now=node.clock.now, epoch=EPOCH, has_fallen_back=False)
 
 
-def test_a_running_pull_has_a_speed_and_a_remaining_time_once_bytes_arrive(node: PullingNode) -> None:
+def test_a_running_pull_shows_its_speed_and_remaining_time(node: PullingNode) -> None:
     node.store.put_blob(FIRST_LAYER.content)  # a layer that is already there does not count as work
     began_at = node.clock.now
     pull = node.begin_pull()
@@ -48,6 +53,7 @@ def test_a_running_pull_has_a_speed_and_a_remaining_time_once_bytes_arrive(node:
         node.pulls.counter.advance(pull, second_part, offset)
     document = _describe_latest_pull(node)
 
+    # 5 MB in 2 s are 2.5 MB/s. The other half of the second layer and the whole third one remain.
     assert document.state == "running"
     assert document.began_at == EPOCH + began_at
     assert document.seconds == 2
@@ -66,20 +72,20 @@ def test_a_running_pull_has_a_speed_and_a_remaining_time_once_bytes_arrive(node:
     *_, running_layer, waiting_layer = document.parts
     assert running_layer.source == "peers"
     assert running_layer.peers == ["node-2"]
-    assert running_layer.wait_s == 1
+    assert running_layer.wait_s == 1  # from its request to its first byte
     assert running_layer.bytes_per_s == 2.5 * MB
-    assert waiting_layer.wait_s == 2
+    assert waiting_layer.wait_s == 2  # so far
     assert waiting_layer.bytes_per_s is None
 
 
-def test_a_cancelled_pull_fails_with_all_its_open_layers_and_ends_at_its_last_byte(node: PullingNode) -> None:
+def test_a_cancelled_pull_counts_as_failed_at_its_last_byte(node: PullingNode) -> None:
     node.begin_pull()
     node.request(FIRST_LAYER)
     node.pass_time(0.8)
     node.set_progress(FIRST_LAYER, MB)
     node.pass_time(0.2)  # the mirror notices these bytes in second 1
 
-    node.discard_pulls()
+    node.discard_pulls()  # as containerd does when the pod is deleted
     node.pass_time(10)
 
     document = _describe_latest_pull(node)
@@ -99,25 +105,30 @@ def test_a_pull_that_never_asked_the_mirror_has_no_speed(node: PullingNode) -> N
 
     document = _describe_latest_pull(node)
 
-    assert document.from_registry > 30 * MB
+    assert document.from_registry > 30 * MB  # three layers, the manifest and the config
     assert document.bytes_per_s == 0
 
 
 def _request_range_far_beyond_first_layer(node: PullingNode) -> None:
+    """If containerd resumes a layer at an offset, the mirror infers that the registry has sent the bytes before it.
+
+    Any client can claim an absurd offset.
+    """
     node.record_request(query(Kind.BLOB, FIRST_LAYER.digest, start=0))
     node.record_request(query(Kind.BLOB, FIRST_LAYER.digest, start=10**18 - 1))
 
 
-def test_a_range_beyond_the_end_counts_no_more_bytes_than_the_layer_has(node: PullingNode) -> None:
+def test_an_absurd_offset_counts_no_more_than_the_layers_size(node: PullingNode) -> None:
     node.begin_pull()
 
     _request_range_far_beyond_first_layer(node)
 
     document = msgspec.json.decode(to_json(_describe_latest_pull(node)), type=PullInfo)
-    assert document.from_registry < 11 * MB
+    assert document.from_registry < 11 * MB  # the layer's 10 MB, the manifest and the config
 
 
-def test_a_range_beyond_the_end_leaves_the_document_valid_if_the_size_is_unknown(node: PullingNode) -> None:
+def test_an_absurd_offset_in_an_unknown_layer_leaves_the_document_valid(node: PullingNode) -> None:
+    """Without `begin_pull`, the mirror has seen no manifest, and so does not know the layer's size."""
     _request_range_far_beyond_first_layer(node)
 
     # Decoding raises an error if a number exceeds the document's limits.
@@ -125,10 +136,8 @@ def test_a_range_beyond_the_end_leaves_the_document_valid_if_the_size_is_unknown
 
 
 @pytest.mark.parametrize("reason", FallbackReason)
-def test_each_reason_for_a_fallback_has_a_sentence_that_reveals_no_whole_digest(
-    node: PullingNode, reason: FallbackReason
-) -> None:
-    """The whole digest would give a reader access to the layer."""
+def test_each_fallback_is_explained_without_a_whole_digest(node: PullingNode, reason: FallbackReason) -> None:
+    """A *fallback* leaves a layer to the registry. The whole digest would let any reader download that layer."""
     pull = node.begin_pull()
     pull.parts[FIRST_LAYER.digest].fallback_reason = reason
 

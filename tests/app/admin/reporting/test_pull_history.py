@@ -1,8 +1,14 @@
-"""Tests for the pull histories, by which the traffic and the latest pulls of a mirror outlive it.
+"""Tests for the pull histories, by which the statistics of a *mirror*, one Rykte node, survive its restart.
 
-A *run* is the time from a mirror's start to its end, and is known by its name as a member of the gossip. Each run has
-one history, with its bytes by the hour and its *details*: the latest pulls. A mirror sends its history to two
-*neighbours*, who report its bytes once the run has ended. `tests/simulation/test_seeing.py` has such restarts.
+A mirror keeps its traffic and its latest pulls only in memory, so each upgrade would wipe what operators see. Therefore
+it sends them to two other mirrors, its *neighbours*, as its *history*. A *run* is the time from a mirror's start to its
+end, and is known by the name that the mirror has as a member of the gossip. Each run has one history, with its bytes by
+the hour, and with its *details*: the latest pulls. Once a run has ended, the neighbours report its bytes, and pass its
+history on.
+
+The fixture `node` is `node-0`, among the running members `member-0` (itself) to `member-7`. So a history with any other
+name, such as `ended`, is that of an ended run. By default, a received history is from an earlier run of `node-0`.
+`tests/simulation/test_seeing.py` has real restarts.
 """
 
 from collections.abc import Sequence
@@ -20,8 +26,9 @@ from app.admin.reporting.pull_history import HOUR_S, MAX_HISTORY_BYTES, Details,
 from app.peers.errors import PeerError
 from app.peers.messages import BadMessage
 from gossip.membership import Member
-from lab.fakes.admin import FakeFleet, fake_mirror, fake_pull
+from lab.fakes.admin import FakeFleet, fake_mirror
 from lab.fakes.clock import FakeClock
+from tests.app.admin.fleet import finished_pull
 from tests.memory import growth
 
 #: The time at the start of each test. It is a full hour.
@@ -87,12 +94,12 @@ def node() -> HistoryKeeper:
     return HistoryKeeper()
 
 
-# -- sending --
+# -- sending: two neighbours have the latest version, in a message of limited size --
 
 
 def test_two_neighbours_get_each_version_once(node: HistoryKeeper) -> None:
     node.save_and_send_own_history()
-    node.save_and_send_own_history()
+    node.save_and_send_own_history()  # unchanged, so it is not sent again
 
     assert len(node.receivers) == 2
 
@@ -124,9 +131,11 @@ def test_an_idle_mirror_renews_its_history_each_hour(node: HistoryKeeper) -> Non
     assert len(node.receivers) == 4
 
 
-def test_a_history_with_many_large_pulls_fits_into_a_message_and_still_names_them_all(node: HistoryKeeper) -> None:
-    pulls = [fake_pull("node-0", f"app-{number}", share=1, layers=127) for number in range(20)]
-    largest_traffic = Traffic.of(2**53, 2**53, 2**53, 2**53, 2**53)
+def test_a_history_with_many_large_pulls_is_trimmed_to_fit(node: HistoryKeeper) -> None:
+    """The pulls lose their lists of layers, but the first and the last pull are both still there."""
+    pulls = [finished_pull("node-0", f"app-{number}", layers=127) for number in range(20)]
+    largest = 2**53  # no number in a document has more digits
+    largest_traffic = Traffic.of(largest, largest, largest, largest, largest)
 
     node.save_and_send_own_history(hours=[Hour(at, largest_traffic) for at in range(30)], pulls=pulls)
 
@@ -136,9 +145,9 @@ def test_a_history_with_many_large_pulls_fits_into_a_message_and_still_names_the
     assert b'"app-19"' in body
 
 
-def test_a_huge_pull_loses_its_parts_and_the_pull_before_it_stays_whole(node: HistoryKeeper) -> None:
-    huge = fake_pull("node-0", "huge", share=1, layers=999)
-    usual = fake_pull("node-0", "app", share=1)
+def test_only_the_huge_pull_loses_its_list_of_layers(node: HistoryKeeper) -> None:
+    huge = finished_pull("node-0", "huge", layers=999)
+    usual = finished_pull("node-0", "app")
 
     node.save_and_send_own_history(pulls=[huge, usual])
 
@@ -146,10 +155,11 @@ def test_a_huge_pull_loses_its_parts_and_the_pull_before_it_stays_whole(node: Hi
     assert bytes(history.details) == to_json(Details(samples=[], finished=[replace(huge, parts=[]), usual]))
 
 
-def test_a_receiver_is_forgotten_when_it_leaves_and_gets_the_history_again_when_it_returns(node: HistoryKeeper) -> None:
-    """A mirror must not remember each member that has ever received a history."""
+def test_a_neighbour_that_returns_gets_the_history_again(node: HistoryKeeper) -> None:
+    """That shows that the mirror has forgotten the neighbour. It must not remember each member that it has ever met."""
     node.receive_history("ended", bytes_by_hour={NOON: 7})
 
+    # member-1 stays for two rounds, is replaced by member-2, and returns.
     for only_peer in (1, 1, 2, 1):
         node.histories.cluster = FakeFleet([fake_mirror(0), fake_mirror(only_peer)])
         node.histories.send()
@@ -157,10 +167,11 @@ def test_a_receiver_is_forgotten_when_it_leaves_and_gets_the_history_again_when_
     assert node.receivers == ["member-1", "member-2", "member-1"]
 
 
-# -- keeping the histories of others --
+# -- keeping: the histories of ended runs count for a day, and take limited memory --
 
 
-def test_each_hour_of_the_latest_version_of_an_ended_run_counts_for_a_day(node: HistoryKeeper) -> None:
+def test_an_ended_runs_bytes_count_for_24_hours(node: HistoryKeeper) -> None:
+    """The current hour is one of the 24. So the byte from 11:00 goes after 23 hours, and the other 20 after 24."""
     node.receive_history("member-1", bytes_by_hour={NOON: 7})  # still runs, and so reports its bytes itself
     node.receive_history("ended", bytes_by_hour={NOON - HOUR_S: 1, NOON: 20}, saved_at=NOON + 1)
     node.receive_history("ended", bytes_by_hour={NOON - HOUR_S: 1}, saved_at=NOON)  # an older version arrives late
@@ -187,9 +198,9 @@ def test_only_the_64_histories_with_the_most_bytes_are_kept(node: HistoryKeeper)
 @pytest.mark.parametrize(
     "run_numbers", [pytest.param(range(20), id="oldest first"), pytest.param(range(19, -1, -1), id="latest first")]
 )
-def test_the_older_runs_of_a_node_keep_only_their_sums(node: HistoryKeeper, run_numbers: range) -> None:
+def test_only_a_nodes_four_latest_runs_keep_their_details(node: HistoryKeeper, run_numbers: range) -> None:
     """A node that restarts often must not fill its neighbours with pulls that nobody reads. Other nodes keep theirs."""
-    details = Details(samples=[], finished=[fake_pull("node-0", "app", share=1)])
+    details = Details(samples=[], finished=[finished_pull("node-0", "app")])
     node.receive_history("other", of_node="node-1", saved_at=NOON - 1, details=to_json(details))
 
     for number in run_numbers:
@@ -203,11 +214,11 @@ def test_the_older_runs_of_a_node_keep_only_their_sums(node: HistoryKeeper, run_
     assert node.histories.own_earlier_details() == [details] * 3  # a mirror reads those of its three latest runs
 
 
-# -- forged histories --
+# -- a forged history does no lasting harm --
 
 
-def test_a_history_from_the_future_is_refused_but_a_fast_clock_is_tolerated(node: HistoryKeeper) -> None:
-    """Such a history would never get old, and so outlive the lock-out of its author and all restarts."""
+def test_a_history_from_the_far_future_is_refused(node: HistoryKeeper) -> None:
+    """Such a history would never expire, even after its author has been locked out. Ten minutes may be a fast clock."""
     with pytest.raises(BadMessage, match="future"):
         node.receive_history("forged", bytes_by_hour={NOON: 7}, saved_at=NOON + 2 * HOUR_S)
     node.receive_history("fast clock", bytes_by_hour={NOON: 7}, saved_at=NOON + 600)
@@ -217,7 +228,7 @@ def test_a_history_from_the_future_is_refused_but_a_fast_clock_is_tolerated(node
 
 def test_only_the_details_in_use_stay_decoded(node: HistoryKeeper) -> None:
     """Decoded details take ten times their bytes, and a member can make each of its histories the latest in turn."""
-    pull = fake_pull("node-0", "app", share=1, layers=1)
+    pull = finished_pull("node-0", "app", layers=1)
     part_with_many_peers = replace(pull.parts[0], peers=["ab"] * 24_000)
     details_of_120_kb = to_json(Details(samples=[], finished=[replace(pull, parts=[part_with_many_peers])]))
 
@@ -226,7 +237,7 @@ def test_only_the_details_in_use_stay_decoded(node: HistoryKeeper) -> None:
             node.receive_history(f"forged-{number}", saved_at=NOON + number, details=details_of_120_kb)
             assert node.histories.own_earlier_details()[0].finished
 
-    # All 30 together would take about 36 MB.
+    # If all stayed decoded, they would take 30 * 120 kB * 10 = 36 MB.
     assert growth(receive_and_read_30_histories) < 20_000_000
 
 

@@ -1,7 +1,12 @@
-"""Tests for the two reports that a node makes about itself (reports.py, own_pulls.py, own_images.py, own_traffic.py).
+"""Tests for the two reports that a node makes about itself, from which the API describes the cluster.
 
-The *state report* has the node's pulls, traffic and outages, and the other report its images. A report `for_peer` goes
-to another node, so it has a size limit, and leaves out the images that an option keeps from the cluster.
+The *state report* has the node's pulls, its traffic, and the registries that it finds down. Each pull has a *part* for
+each of its blobs. The *images report* lists the node's images. A report `for_peer` goes to another node. So it has a
+size limit, and leaves out the images that the operator has excluded from sharing.
+
+`Reporter` makes these reports with a fake clock, by default for a peer. The test plays containerd through
+`reporter.containerd`: `download_image` gets all blobs of `IMAGE`, and `store_image` gives the image its name, which
+containerd does when it has unpacked the layers.
 """
 
 from types import SimpleNamespace
@@ -27,6 +32,8 @@ from tests.app.pulls.pulling_node import IMAGE, REGISTRY, PullingNode, query, wi
 
 #: After its image is stored, a pull counts as finished within this time.
 SETTLE_S = 5
+#: The clock's time at the start of each test.
+START_S = 10_000
 
 
 class Reporter:
@@ -36,10 +43,12 @@ class Reporter:
         self.containerd = PullingNode()
         self.store = self.containerd.store
         self.clock = self.containerd.clock
-        self.clock.now = 10_000.0
+        self.clock.now = float(START_S)
 
         self.node = ReportingNode(self.store, **options)
-        histories = PullHistories(self.node.membership, SimpleNamespace(post=lambda *_: b""), self.clock)
+        # These tests need no histories of earlier starts, and no hosts.toml: `Routes()` is empty.
+        peers_that_accept_anything = SimpleNamespace(post=lambda *_: b"")
+        histories = PullHistories(self.node.membership, peers_that_accept_anything, self.clock)
         self.reports = Reports(
             self.node.status, self.containerd.pulls, histories, routes=Routes, clock=self.clock, wall_clock=self.clock
         )
@@ -55,10 +64,10 @@ class Reporter:
         return self.reports.state_report(max_finished, for_peer)
 
     def images_report(self, *, for_peer: bool = True) -> ImagesReport:
-        return self.reports.images_report(0, for_peer)
+        return self.reports.images_report(_max_finished=0, for_peer=for_peer)
 
 
-# -- pulls --
+# -- pulls: each is reported from its first request on, within the limit of a report --
 
 
 def test_a_pull_is_reported_while_it_runs_and_after_its_end() -> None:
@@ -84,13 +93,13 @@ def test_the_report_of_an_idle_node_does_not_change() -> None:
     earlier_report = reporter.state_report()
     assert earlier_report.outages == ["quay.io"]
 
-    reporter.containerd.pass_time(7)
+    reporter.containerd.pass_time(7)  # more than the 5 s between two samples of the traffic
     reporter.reports.traffic.take_sample()
 
     assert reporter.state_report() == earlier_report
 
 
-def test_a_pull_lasts_from_the_request_for_its_tag_until_the_image_gets_its_first_name() -> None:
+def test_a_pull_lasts_from_its_tag_request_to_its_first_name() -> None:
     reporter = Reporter()
     tag = Key(REGISTRY, "app", Tag("1"))
     reporter.containerd.record_request(query(Kind.MANIFEST, tag.reference, start=None))
@@ -106,12 +115,12 @@ def test_a_pull_lasts_from_the_request_for_its_tag_until_the_image_gets_its_firs
 
     (pull,) = reporter.state_report().finished
     assert pull.resolving_s == 1
-    assert pull.seconds == 0
+    assert pull.seconds == 0  # the download itself, during which the fake clock stood still
     assert pull.unpacking_s == 13
-    assert pull.took_s == 14
+    assert pull.took_s == 14  # the sum of the three
 
 
-def test_a_pull_that_is_known_only_by_its_repository_is_reported() -> None:
+def test_a_pull_without_a_known_tag_is_reported_by_its_repository() -> None:
     """A mirror that starts during a pull sees only requests for layers."""
     reporter = Reporter()
     reporter.containerd.request(IMAGE.layers[0])
@@ -128,7 +137,13 @@ def test_a_pull_that_is_known_only_by_its_repository_is_reported() -> None:
     [pytest.param(250, MAX_REPORT_BYTES, id="small cluster"), pytest.param(1, 110_000, id="large cluster")],
 )
 def test_huge_pulls_hide_no_other(max_finished: int, max_bytes: int) -> None:
-    """The largest pulls lose their parts, so that a peer accepts the report. In a large cluster, it is smaller."""
+    """Each of five running pulls has 999 layers.
+
+    These pulls lose their parts, and the small finished one keeps its own.
+
+    A peer divides 500 finished pulls among all nodes, so `max_finished` is 250 among two nodes, and 1 among 500. The
+    pulls may take 50 kB for each of these, and 50 kB more. With 10 kB for the rest of the report, that makes 110 kB.
+    """
     reporter = Reporter()
     reporter.download_image()
     reporter.containerd.store_image()
@@ -144,7 +159,7 @@ def test_huge_pulls_hide_no_other(max_finished: int, max_bytes: int) -> None:
     assert len(report.finished[0].parts) == len(IMAGE.blobs)
 
 
-# -- traffic --
+# -- traffic: a sum over the last 24 hours, and samples of the last half hour --
 
 
 def test_the_bytes_of_each_hour_count_for_a_day() -> None:
@@ -162,7 +177,8 @@ def test_the_bytes_of_each_hour_count_for_a_day() -> None:
     assert reported_bytes(after_hours=1) == 0
 
 
-def test_each_interval_with_traffic_has_a_sample_for_half_an_hour() -> None:
+def test_only_intervals_with_traffic_have_a_sample() -> None:
+    """The node takes a sample every 5 s. Here the second of three intervals is idle."""
     reporter = Reporter()
     for from_peers, from_registry in ((100, 1), (0, 0), (0, 30)):
         reporter.node.metrics.peer_bytes.inc(from_peers)
@@ -170,26 +186,26 @@ def test_each_interval_with_traffic_has_a_sample_for_half_an_hour() -> None:
         until_next_sample_s = reporter.reports.traffic.take_sample()
         reporter.clock.now += until_next_sample_s + 0.25  # a real task wakes up a little late
 
-    first_sample = Sample(at=10_000, from_peers=100, from_registries=1)
-    last_sample = Sample(at=10_010, from_peers=0, from_registries=30)
+    first_sample = Sample(at=START_S, from_peers=100, from_registries=1)
+    last_sample = Sample(at=START_S + 10, from_peers=0, from_registries=30)
     assert reporter.state_report(max_finished=0).samples == [first_sample, last_sample]
 
-    reporter.clock.now = 10_005 + TRAFFIC_TTL_S
+    reporter.clock.now = START_S + 5 + TRAFFIC_TTL_S  # only the first sample has expired
     assert reporter.state_report(max_finished=0).samples == [last_sample]
 
 
-# -- images --
+# -- images: of an index, only the *build* for this node's platform counts --
 
 OWN_BUILD = build_image([b"one", b"two"])
 FOREIGN_BUILD = build_image([b"foreign"])
 INDEX = build_index({"plan9/mips": FOREIGN_BUILD, own_platform(): OWN_BUILD})
 
 
-def test_an_image_is_listed_once_with_its_tags_and_its_build_for_this_platform() -> None:
+def test_an_image_with_several_names_is_listed_once() -> None:
     reporter = Reporter()
     for name in (NGINX, f"{NGINX}-alpine", f"docker.io/library/nginx@{INDEX.digest}"):
         reporter.store.put_image(name, INDEX)
-    reporter.store.drop_blob(FOREIGN_BUILD.layers[0].digest)
+    reporter.store.drop_blob(FOREIGN_BUILD.layers[0].digest)  # a node never needs this one
 
     (image,) = reporter.images_report().images
 
@@ -200,7 +216,7 @@ def test_an_image_is_listed_once_with_its_tags_and_its_build_for_this_platform()
     assert image.is_complete
 
 
-def test_an_image_becomes_incomplete_when_it_loses_a_layer_for_this_platform() -> None:
+def test_an_image_without_one_of_its_layers_is_incomplete() -> None:
     reporter = Reporter()
     reporter.store.put_image(NGINX, INDEX)
     assert reporter.images_report().images[0].is_complete
@@ -214,11 +230,11 @@ def test_an_image_becomes_incomplete_when_it_loses_a_layer_for_this_platform() -
     "image_count",
     [pytest.param(1, id="thousands of names for one image"), pytest.param(1300, id="three names for each")],
 )
-def test_long_names_hide_no_other_image_from_a_peer(image_count: int) -> None:
+def test_long_names_do_not_push_other_images_out_of_the_report(image_count: int) -> None:
     reporter = Reporter()
     reporter.store.put_image(NGINX, build_image([b"usual"]))
     images = [build_image([b"%d" % number]) for number in range(image_count)]
-    # With a tag of 128 characters, each name has about 600. Together they exceed the limit of a report.
+    # With a tag of 128 characters, each name has about 600. So 3,900 names take 2.3 MB, and a report may have 2 MiB.
     long_repository = f"{'tenant.' * 30}test/{'a' * 250}"
     for number in range(3900):
         reporter.store.put_image(f"{long_repository}:{number:0128}", images[number % image_count])
@@ -229,7 +245,7 @@ def test_long_names_hide_no_other_image_from_a_peer(image_count: int) -> None:
     assert [NGINX] in [image.names for image in read_document(body, ImagesReport).images]
 
 
-# -- images that are not shared --
+# -- images that are not shared: `--registry-filter` excludes one, and `--strict-registry` makes its digests secret --
 
 
 @pytest.mark.parametrize(
@@ -265,7 +281,7 @@ def test_peers_learn_nothing_about_excluded_images() -> None:
     reporter.store.put_image(f"{REGISTRY}/app:1", IMAGE)
     assert_only_own_reports_name_the_registry()
 
-    reporter.containerd.pass_time(SETTLE_S)
+    reporter.containerd.pass_time(SETTLE_S)  # the running pull becomes a finished one
     assert_only_own_reports_name_the_registry()
 
 

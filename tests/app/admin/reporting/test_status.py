@@ -1,4 +1,12 @@
-"""Tests for the documents of `/api/v1/status` and `/api/v1/members`, on `node-1` with fake components."""
+"""Tests for the documents of `/api/v1/status` and `/api/v1/members`, in which a node describes itself to operators.
+
+`ReportingNode()` is `node-1`, with fake components and an empty store. Its gossip has two other *members*: `node-2`
+(`node.peer`), and `agent`, which takes part in the gossip but does not run Rykte. Its fakes say that three of seven
+blobs are verified, that docker.io works, and that the node copies a running download from `node-2`, its *parent*.
+
+The word "keys" has two meanings in these documents. For the store and for a member, it counts the content that the node
+offers. For the gossip, it counts the secret keys that encrypt it.
+"""
 
 from contextlib import closing
 from typing import Any
@@ -14,6 +22,9 @@ from tests.contracts.membership import Recorder
 
 def _status_document(node: ReportingNode) -> Any:
     return msgspec.to_builtins(node.status.status())
+
+
+# -- the status --
 
 
 def test_the_status_has_the_addresses_and_counts_of_all_components() -> None:
@@ -71,7 +82,7 @@ def test_the_status_has_the_addresses_and_counts_of_all_components() -> None:
     }
 
 
-def test_the_status_has_the_counters_and_the_share_of_bytes_that_came_from_peers() -> None:
+def test_the_status_shows_the_traffic_and_the_running_requests() -> None:
     node = ReportingNode()
     node.metrics.peer_bytes.inc(3000)
     node.metrics.registry_bytes.inc(1000)
@@ -81,12 +92,13 @@ def test_the_status_has_the_counters_and_the_share_of_bytes_that_came_from_peers
     document = _status_document(node)
 
     assert document["traffic"]["from_peers"] == 3000
-    assert document["traffic"]["saved_share"] == 0.75
+    assert document["traffic"]["saved_share"] == 0.75  # 3,000 of 4,000 bytes
     assert document["requests_running"] == 4
-    assert document["from_peers_at"] == 1234.5
+    assert document["from_peers_at"] == 1234.5  # the time of the last success
 
 
 def test_the_findings_of_the_doctor_are_counted() -> None:
+    """The *doctor* is the node's check of its own set-up, and a *finding* is a fault that it has found."""
     node = ReportingNode()
     node.diagnosis = Diagnosis((Finding("mirror-open", "open"), Finding("not-ready", "not ready")))
 
@@ -94,6 +106,7 @@ def test_the_findings_of_the_doctor_are_counted() -> None:
 
 
 def test_a_blob_in_quarantine_counts_as_damaged_and_not_as_offered() -> None:
+    """A blob whose bytes don't match its digest is put in *quarantine*, so that no other node gets it."""
     node = ReportingNode()
     digest = node.store.put_blob(b"content")
     with closing(node.store.open(digest)) as blob:
@@ -106,7 +119,7 @@ def test_a_blob_in_quarantine_counts_as_damaged_and_not_as_offered() -> None:
 
 
 def test_digests_in_the_problem_of_the_store_are_cut() -> None:
-    """An error of the store may name a private layer, and the doctor repeats it to other nodes."""
+    """Whoever knows a layer's digest can download the layer, and other nodes get to see this text."""
     node = ReportingNode()
     node.store.problem = f"can't open sha256:{'ab' * 32} or /blobs/sha512/{'c' * 128}"
 
@@ -118,6 +131,7 @@ def test_the_status_has_only_the_number_of_gossip_keys() -> None:
 
 
 def test_the_address_of_a_serf_agent_replaces_the_gossip_address() -> None:
+    """With `--engine serf`, a separate program gossips for the node, so the node has no gossip port or keys."""
     document = _status_document(ReportingNode(engine="serf", serf_rpc_addr="127.0.0.1:7374"))
 
     assert document["engine"] == "serf"
@@ -132,7 +146,16 @@ def test_a_node_that_is_not_ready_gives_its_reason() -> None:
     assert document["reason"] == "looking for members"
 
 
-def test_members_are_sorted_by_node_and_have_the_state_of_their_bloom_filter_if_known() -> None:
+# -- the members --
+
+
+def test_members_show_their_address_and_the_state_of_their_filter() -> None:
+    """Each node publishes a Bloom filter of its content.
+
+    A *miss* is a request for content that the filter wrongly claimed.
+
+    The members are sorted by their node's name. The agent has no filter.
+    """
     node = ReportingNode()
     node.directory.rows[node.peer.name] = FilterStatus(keys=165, age_s=3.14159, misses={MissCause.STALE: 2})
 
