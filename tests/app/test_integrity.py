@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from lab.images import TestBlob, replace_file
+from lab.waiting import strict_wait_until, strict_wait_until_equal
 from tests.app.node.cluster import IMAGE, RunningNode, run_cluster
-from tests.app.strict_waiting import strict_wait_until, strict_wait_until_equal
 
 SMALL_LAYER, LARGE_LAYER = IMAGE.layers
 

@@ -29,8 +29,8 @@ from lab.fakes.agent import FakeAgents
 from lab.fakes.kubernetes import FakeKubernetes
 from lab.images import build_image, write_layout
 from lab.loopback.engines import fresh_host
+from lab.waiting import strict_wait_until_equal
 from tests.app.server.parser_config import parser_config
-from tests.app.strict_waiting import strict_wait_until_equal
 from tests.gossip.wire.encryption import KEYS
 from tests.http_client import Answer, Client
 

@@ -33,6 +33,7 @@ from app.peers.tags import zone
 from app.server.worker import StartError
 from lab.fakes.agent import RPC_PORT
 from lab.simulation.pulls.scenario import MB, Host, Image, Pull, RegistryFault, Scenario
+from lab.waiting import strict_wait_until
 from tests.app.node.loopback_nodes import (
     LARGE_LAYER_PATH,
     LAYER_PATH,
@@ -47,7 +48,6 @@ from tests.app.node.loopback_nodes import (
     wait_until_ready,
 )
 from tests.app.node.simulated_nodes import ANY_DISK, SMALL_IMAGE, Simulate
-from tests.app.strict_waiting import strict_wait_until
 from tests.http_client import Client
 
 

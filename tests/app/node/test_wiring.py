@@ -38,6 +38,7 @@ from app.telemetry.metrics import sum_series
 from lab.fakes.agent import RPC_PORT
 from lab.images import build_index, write_layout
 from lab.loopback.engines import TIMEOUT_S, fresh_host
+from lab.waiting import strict_wait_until, strict_wait_until_equal
 from tests.app.node.loopback_nodes import (
     IMAGE,
     IMAGE_NAME,
@@ -52,7 +53,6 @@ from tests.app.node.loopback_nodes import (
     api_document,
     registry_get,
 )
-from tests.app.strict_waiting import strict_wait_until, strict_wait_until_equal
 from tests.gossip.wire.encryption import KEYS
 from tests.http_client import Client
 

@@ -15,8 +15,8 @@ from gevent import socket
 from app.server.connection import Connection
 from app.source import Interrupted
 from app.wsgi_contract import CLIENT_LEFT, WsgiApp
+from lab.waiting import strict_wait_until, strict_wait_until_equal
 from tests.app.server.parser_config import parser_config
-from tests.app.strict_waiting import strict_wait_until, strict_wait_until_equal
 from tests.http_client import Client
 
 StartResponse = Callable[..., Any]

@@ -22,8 +22,8 @@ from app.server.worker import Worker, bind_metrics_port
 from app.transfer.sockets import bind
 from lab.fakes.service import FakeService, blob_of
 from lab.loopback.engines import fresh_host
+from lab.waiting import strict_wait_until
 from tests.app.server.parser_config import parser_config
-from tests.app.strict_waiting import strict_wait_until
 from tests.http_client import Answer, Client
 
 #: Larger than the buffers of a connection, so that the body keeps running if the client does not read.
