@@ -3,6 +3,8 @@
 The two nodes show both ways to bind gunicorn. On `n1`, it listens on the registry port, so all requests pass through
 it. `n2` has no `--bind`: its containerd uses gunicorn's default port, and other mirrors use the registry port, which
 the mirror opens itself.
+
+The tests cover `app/server/adapter.py`.
 """
 
 import os

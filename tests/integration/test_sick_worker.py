@@ -4,6 +4,8 @@ A mirror is a master process with one worker. The tests send the worker a signal
 `lab/loopback/sick.py` in its *hub*, which is gevent's event loop. A *stall* blocks the hub briefly, and must only be
 logged. A *freeze* blocks it for so long that the watchdog kills the worker. Both must also work with a *full log*: a
 pipe that nobody reads, so that each write blocks.
+
+The tests cover `app/server/stacks.py`, which logs the stacks.
 """
 
 import json

@@ -3,6 +3,8 @@
 A mirror is a master process with one worker. If the worker's *hub*, which is gevent's event loop, stands still, then
 containerd's requests hang instead of going to the registry. So a watchdog kills such a worker. But it must spare a
 worker that is only throttled, or that waits for a slow disk.
+
+The tests cover `app/server/watchdog.py`.
 """
 
 import ctypes

@@ -11,6 +11,8 @@ layer to the end of its queue. So the mirror *reorders* a large pull, by doing t
 Hosts send 125 MB/s by default, and `uplink` is the registry's speed. They have no deadline, which would send a slow
 pull to the registry and so hide a broken rule. `run` asserts that no pull has failed. A scenario always gives the same
 run, so a limit can be close to the "measured" figure. To find a test's rule, search `app/` for the test's name.
+
+The tests also cover `app/fetch/context.py`, which tells a request about containerd's slots.
 """
 
 from collections.abc import Sequence

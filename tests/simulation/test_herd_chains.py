@@ -11,6 +11,8 @@ hops, but two children share one link. So large layers and few hosts get a chain
 A `link` has 125 MB/s by default, and `uplink` is the registry's speed. `NO_DEADLINE` keeps a slow pull from leaving for
 the registry, which would hide a broken rule. `run` asserts that no pull has failed. A scenario always gives the same
 run, so a limit can be close to the "measured" figure. To find a test's rule, search `app/` for the test's name.
+
+The rollouts also cover `herd.py`, which connects the parts of the package.
 """
 
 from lab.simulation.pulls import Run

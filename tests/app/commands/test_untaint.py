@@ -2,6 +2,8 @@
 
 The command lists and then watches nodes, pods and events, and patches a node to remove its start-up taint. It uses
 asyncio, so it can't share the test's process with gevent. `tests/e2e/test_kubernetes.py` has a real API server.
+
+The tests also cover `app/kubernetes/watch.py`, which lists and watches.
 """
 
 import json

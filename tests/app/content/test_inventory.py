@@ -5,6 +5,8 @@ names, and tells the *watcher* what has changed. A name points to a *target*: a 
 several platforms. The name is shown only while its target exists and is valid. An invalid image is *skipped*.
 
 The fixture `store` is the smallest store that can own an inventory. Most of its methods return what the watcher got.
+
+The tests also cover `trees.py`, which knows the parts of each image.
 """
 
 import json

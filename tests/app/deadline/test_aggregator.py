@@ -11,6 +11,8 @@ each node that is pulling reports every 0.4 s to one chosen node, the *aggregato
 
 The fixture `nodes` has a new aggregator and a fake clock. Most tests begin with one download at 20 MB/s, which sets the
 expected rate to that speed.
+
+The tests of the expected rate cover `estimate.py`.
 """
 
 from collections.abc import Callable

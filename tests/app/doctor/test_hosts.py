@@ -2,6 +2,8 @@
 
 For each pull, containerd reads one file: that in the registry's own directory, or else that in `_default`. It asks the
 file's hosts in order, and then its `server`. The node has images of `docker.io` and `reg.test:5000`.
+
+The tests also cover `hosts_file.py`, which reads the files.
 """
 
 import pytest

@@ -10,6 +10,8 @@ waits for the root, or gets `RootLost` if that would be in vain.
 `Network` connects real clients and servers in one process, and the fixture has the nodes "a" to "d". All messages
 are about the blob `DIGEST`, and are answered at once unless they have `long_poll_ms`. By default, a node that is
 asked as the root says that it will not download the blob.
+
+The tests of roots also cover `root_check.py`.
 """
 
 from itertools import count

@@ -7,6 +7,8 @@ server is the registry. A usual file has these hosts:
 2. the hosts of the *original*, which is the file that the operator had,
 3. a copy of the server,
 4. the mirror's *last entry*, at which the mirror learns that all other hosts have failed.
+
+The tests of refused originals also cover `schema.py`.
 """
 
 import tomllib

@@ -11,6 +11,8 @@ dictionary has further options of `rykte serve`. In them, `{other_host}` is the 
 Other nodes are *peers*, and a node that has some content is its *holder*. A node *advertises* its digests and tags, its
 *keys* in the metrics, so that peers know whom to ask. It leaves a tag to the registry, unless an option calls the tag
 *immutable*. The *doctor* is a node's check of its own set-up, and each fault in its report is a *finding*.
+
+The tests of what operators see also cover `app/doctor/wiring.py` and `app/telemetry/metrics.py`.
 """
 
 import json

@@ -4,6 +4,8 @@ A mirror that can't start can't report that, so the commands read the pod's stat
 image, the memory and a crash. Here, mirrors run on node-0 to node-2, and node-7 is a node that only the fake `kubectl`
 knows. Besides `mirror`, a pod has the container `watch-hosts`, and may have the init containers `agent-config` and
 `serf`.
+
+The tests also cover `kubernetes_objects.py`, which reads the pods.
 """
 
 import json

@@ -3,6 +3,8 @@
 The command lists the pods with the chart's labels, chooses one, and has kubectl forward a local port to it. An
 *installation* is one Helm release, named `namespace/release`. The fixture `kubectl` is a fake, whose forwarded ports
 all lead to the API of three healthy mirrors. At first it lists one mirror: `pod-0` in the namespace `mirrors`.
+
+The tests also cover how `options.py` chooses between kubectl and an address.
 """
 
 import os

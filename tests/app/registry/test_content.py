@@ -8,6 +8,8 @@ The fixture `mirror` has the image `docker.io/library/nginx:1.27`, with the laye
 bytes each. By default it resolves all tags itself, and takes a request without `ns` as one for docker.io. A test gives
 content to the peers with `mirror.peers.put`, and finds what they were asked in `mirror.peers.queries`. A request with
 the headers `FROM_PEER` comes from another mirror.
+
+The tests also cover `parsing.py`, which finds out what is requested, and by whom.
 """
 
 import json

@@ -13,6 +13,9 @@ time, so the others wait for one of these three *slots*.
 `_pull([_from_peers("n2", during_s=(0, 4), mb=8)])` is a finished pull on n1 with one layer, of which n2 has sent 8 MB
 in the first four seconds. Such times count from the pull's first request for a part. The pull in question is that of
 n1, and `others` are the cluster's other pulls, which serve as a comparison.
+
+The tests cover `main_cause.py`, `steps.py`, `failovers.py`, `failures.py`, `registry.py`, `suppliers.py`, `context.py`
+and `timeline.py` of the package `causes`.
 """
 
 import re

@@ -7,6 +7,8 @@ size limit, and leaves out the images that the operator has excluded from sharin
 `Reporter` makes these reports with a fake clock, by default for a peer. The test plays containerd through
 `reporter.containerd`: `download_image` gets all blobs of `IMAGE`, and `store_image` gives the image its name, which
 containerd does when it has unpacked the layers.
+
+The tests also cover `own_pulls.py`, `own_traffic.py` and `own_images.py`.
 """
 
 from types import SimpleNamespace

@@ -9,6 +9,8 @@ in three ways:
 - A *listing* of all images and records corrects what the other two have missed.
 
 The tests with a real containerd are in tests/integration/test_containerd_store.py.
+
+The tests also cover the store's parts `listing.py`, `new_blobs.py`, `root.py` and `root_watcher.py`.
 """
 
 import re

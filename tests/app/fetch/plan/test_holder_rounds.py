@@ -10,6 +10,8 @@ ask a *coordinator* node for a *parent*, a node that is still downloading the la
 that sends the body, or the `FallBack`. A holder either fails before the body (a `SourceFailure`, where `SLOW` means no
 response and `ABSENT` a 404), or sends the body in some way (`Sending`). From `heals_at` seconds on, all send well. By
 default the registry works, and the coordinator always replies `AskAgain`.
+
+The tests also cover `patience.py`, which decides how long a holder is awaited.
 """
 
 from dataclasses import replace

@@ -2,6 +2,8 @@
 
 A finding is one occurrence of a known fault. With `--api` the command asks one mirror, and with `--nodes` each address
 of a DNS name. `helm test` does the latter, and also reads from the DaemonSet how many mirrors there should be.
+
+The tests also cover `by_dns.py` and `report.py`.
 """
 
 import json
