@@ -39,7 +39,7 @@ def unknown_manifest_in(blob: Key) -> Key:
     """Return the name to check in place of a blob whose manifest we don't know, as after a restart of the mirror.
 
     containerd can check only manifests. If it asks for a layer as if that were one, distribution 2.8 responds 500, and
-    a healthy registry would seem to be down. Case: `test_a_mirror_starts_during_the_pull`.
+    a healthy registry would seem to be down. Case: `test_a_mirror_that_missed_the_manifest_still_falls_back`.
     """
     return replace(blob, reference=_UNKNOWN_MANIFEST)
 
@@ -88,7 +88,8 @@ class DeliveryChecks:
             return now - resolved_at < digest_ttl_s and not has_failed_since
 
         # A 404 may mean that the registry has lost the image. But some hide private repositories behind it, so it does
-        # not count if the registry has resolved this pull's tag. Case: `test_a_registry_that_hides_the_repository`.
+        # not count if the registry has resolved this pull's tag.
+        # Case: `test_a_pull_falls_back_although_checks_get_a_404`.
         if check.result is CheckResult.LACKS:
             return resolved_at > -inf or manifest.reference == _UNKNOWN_MANIFEST
 

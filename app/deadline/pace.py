@@ -57,7 +57,8 @@ def awaits_registry_bytes(pull: Pull) -> bool:
     """Return whether a part that comes from the registry still lacks bytes.
 
     A layer with all its bytes does not count, since it can wait long for fsync on a slow disk. The root would then be
-    replaced, and the next one would download a second copy for nothing. Case: `test_a_root_waits_for_its_disk`.
+    replaced, and the next one would download a second copy for nothing.
+    Case: `test_a_root_keeps_its_child_during_a_long_fsync`.
     """
     return any(part.origin is Origin.REGISTRY and part.missing for _, part in pull.open_parts())
 

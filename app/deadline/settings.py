@@ -9,7 +9,7 @@ from app.limits import PIECE_BYTES
 SLACK_S = 6.0
 #: Even a pull that is late when it gets its first download slot tries its peers for this long, to learn their speed.
 #: Otherwise a small image would come from the registry although a fast peer has it.
-#: Case: `test_a_queued_pull_with_a_fast_holder`.
+#: Case: `test_a_late_queued_pull_still_tries_its_fast_holder`.
 MIN_PEER_TRIAL_S = 0.5
 #: If more nodes than this are pulling, they are a *fleet*, and may lag longer; see `fleet_factor`.
 MAX_SMALL_ROLLOUT_NODES = 8

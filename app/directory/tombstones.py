@@ -13,7 +13,7 @@ tag moves back, the tombstone gets a tombstone too. A key is thus *valid* if its
 | moves away | K, T1 = tombstone_of(K) | revoked |
 | moves back | K, T1, T2 = tombstone_of(T1) | valid |
 
-The next rebuild leaves out all tombstones and revoked keys. Case: `test_a_tag_that_moves_twice_in_a_minute`.
+The next rebuild leaves out all tombstones and revoked keys. Case: `test_a_tombstone_reveals_a_tags_quick_second_move`.
 
 A tombstone is broadcast unless many peers have just broadcast the same one, as in a rollout (`announcer.py`). The key
 then seems valid for this node until anti-entropy has spread the filter.

@@ -141,7 +141,7 @@ class DownloadFollower:
 
             # The next node of a chain can start only when the coordinator knows that this one has bytes. So the first
             # bytes, and the first ones after a pause, are reported at once. Otherwise each hop would lose up to one
-            # reporting interval. Case: `test_a_short_chain`.
+            # reporting interval. Case: `test_five_hosts_form_a_chain_whose_hops_begin_at_once`.
             are_new_bytes_urgent = not is_small and progress.is_at_standstill(now, download.report_interval_s)
             has_new_bytes = offset > progress.reported_offset
 

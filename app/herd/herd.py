@@ -104,7 +104,8 @@ class HerdService:
             return True
 
         # Of the HEAD requests, we share only the one with which a pull by digest begins, and only in cells. Otherwise
-        # thousands of nodes would send it to the root, and keep that from its work. Case: `test_thousands_of_nodes`.
+        # thousands of nodes would send it to the root, and keep that from its work.
+        # Case: `test_thousands_of_nodes_take_one_copy_without_false_alarms`.
         return query.begins_pull and query.kind is Kind.MANIFEST and bool(self._members.cell)
 
     def can_share(self, name_of_node: str, /) -> bool:

@@ -137,7 +137,8 @@ class Reporter:
     def resume(self) -> None:
         """Report the downloads that containerd has continued while the mirror restarted.
 
-        Otherwise another node would download the same blobs again. Case: `test_the_mirror_of_the_root_restarts`.
+        Otherwise another node would download the same blobs again.
+        Case: `test_a_restart_of_the_roots_mirror_costs_no_second_copy`.
         """
         for digest in filter(self._pulls.may_serve, self._store.ingests()):
             if (ingest := self._store.ingest(digest)) is not None:

@@ -4,7 +4,7 @@ A root that has not begun to download a blob sends no reports about it. It may b
 also be dead, or have no need for this blob. So the coordinator asks it, once for all waiting nodes.
 
 A root that does not respond is not lost at once. Its containerd goes on downloading while its mirror restarts or
-pauses, and a new root would cost a second copy. Case: `test_the_mirror_of_the_root_restarts`.
+pauses, and a new root would cost a second copy. Case: `test_a_restart_of_the_roots_mirror_costs_no_second_copy`.
 
 | The root's mirror | The nodes |
 | --- | --- |
@@ -73,7 +73,8 @@ class RootChecker:
         self._grace_ends_at.pop(root, None)
 
         # A root that already has the blob, for example a base layer, will never report a download of it. So we report
-        # in its name, or the waiting nodes would get no parent. Case: `test_the_root_has_the_base`.
+        # in its name, or the waiting nodes would get no parent.
+        # Case: `test_the_root_is_offered_for_layers_it_already_had`.
         if reply.size is not None:
             self._coordinator.report(_report_of_complete_blob(request, member.name, reply.size))
         return reply.is_pulled

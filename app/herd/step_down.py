@@ -55,7 +55,7 @@ class StepDown:
         """Let another node become the cell's gate, if two replies in a row have said that this one is far behind.
 
         Otherwise hundreds of nodes would get only its speed, and then miss their deadlines.
-        Case: `test_a_slow_gate_of_a_cell`.
+        Case: `test_the_slow_gate_of_a_cell_resigns`.
         """
         if download.levels == CELL_GATE_LEVELS and download.far_behind_replies > 1:
             log.info("this node receives slowly, another one brings the layer into its cell", digest=str(digest))
@@ -66,8 +66,9 @@ class StepDown:
         """Handle a whole download that containerd has not stored: share no more of its image, unless a parent failed.
 
         The bytes may be wrong only on this node, because of its memory or its way to the registry. It fails before its
-        children, so it retries first, and would fail them again in each attempt. Cases: `test_a_root_gets_wrong_bytes`,
-        `test_a_parent_damages_what_it_copies`.
+        children, so it retries first, and would fail them again in each attempt.
+        Cases: `test_a_root_that_passed_on_wrong_bytes_hands_over`,
+        `test_only_the_parent_that_damages_bytes_hands_over`.
         """
         pull = self._roots.pull_of(digest, download.registry)
         if pull is None:

@@ -134,7 +134,7 @@ class Tracker:
         # slow periodic comparison. A tag that has moved to a new digest can't wait for that: if the registry failed
         # meanwhile, peers would not ask this node for the tag. So the directory shall count who has the pair.
         # The pair's own broadcast usually takes the tag along, but not if the tag's key fills the broadcast before it.
-        # Case: `test_a_moved_tag_at_the_end_of_a_broadcast`.
+        # Case: `test_a_moved_tags_keys_survive_a_split_between_broadcasts`.
         pair_fingerprint = tag.fingerprint_with(digest)
         self._add_reference(tag.fingerprint, popularity_key=pair_fingerprint)
         self.directory.announce(pair_fingerprint)

@@ -3,7 +3,7 @@
 Some jobs fall to a single mirror, such as coordinating the download of a new layer. A mirror has one thread, and needs
 about a millisecond for a message. If thousands of nodes asked it at once, they would wait so long that they take it for
 dead, and would all move on to the same next mirror. So in a large cluster, a node asks within its cell, and only a few
-nodes of each cell ask beyond it. Case: `test_thousands_of_nodes`.
+nodes of each cell ask beyond it. Case: `test_thousands_of_nodes_take_one_copy_without_false_alarms`.
 
 A cell lies within one zone, and a hash of the node's name chooses it. For example, a zone of 1,000 nodes has four cells
 of about 250. Nodes need not agree about the cells. If two of them know different members and so disagree, the only cost

@@ -45,7 +45,7 @@ _FAILURES_TTL_S = _MAX_BACK_OFF_S
 
 #: A peer is unresponsive once we have waited for it this long in all, without a delivery. `app/fetch` uses the same
 #: time for giving up the last peer that has a layer.
-#: Case: `test_the_only_holder_stays_silent`.
+#: Case: `test_the_registry_takes_over_from_a_silent_holder`.
 UNRESPONSIVE_TIMEOUT_S = 20.0
 
 #: This much of a body counts as a delivery, since it takes more than one packet.

@@ -23,7 +23,7 @@ CONNECT_INTERVAL_S = 0.5
 #: After this many misses, the caller may regard the machine as dead.
 MAX_MISSES = 3
 #: The first attempt stays open until that verdict. So a link whose queue delays each packet by a second does not look
-#: dead. Case: `test_a_holder_behind_a_long_queue`.
+#: dead. Case: `test_a_holder_behind_a_long_queue_is_not_given_up`.
 _CONNECT_TIMEOUT_S = MAX_MISSES * CONNECT_INTERVAL_S
 #: A check ends if no caller has asked for its result for this long.
 _UNUSED_CHECK_TTL_S = _CONNECT_TIMEOUT_S

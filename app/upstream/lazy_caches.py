@@ -26,7 +26,10 @@ from app.upstream.registries import Registries
 
 @dataclass(frozen=True, slots=True)
 class LazyCacheRule:
-    """Says at which entry the cluster serves a manifest. Case: `test_a_lazy_cache`."""
+    """Says at which entry the cluster serves a manifest.
+
+    Case: `test_a_pull_from_a_lazy_cache_works_at_the_second_attempt`.
+    """
 
     pulls: Pulls
     registries: Registries
@@ -44,7 +47,7 @@ class LazyCacheRule:
 
         # The same goes for an outage that nobody has proved yet, so leave the registry out if the peers have all parts
         # by now. Ask them, because a peer's Bloom filter can match by mistake, and the pull would then fail for ever.
-        # Case: `test_a_silent_registry`.
+        # Case: `test_a_retry_does_not_leave_its_manifest_to_a_silent_registry`.
         missing_blobs = (Query(Kind.BLOB, replace(query.key, reference=digest)) for digest, _ in attempt.open_parts())
         return any(self.peers.find(blob) is None for blob in missing_blobs)
 

@@ -26,6 +26,8 @@ from lab.simulation.pulls.fleet import Fleet
 from lab.simulation.pulls.moved_tag import MovedTag
 
 _FOLDER = Path(__file__).parent
+#: The JSON files have shorter names for these fields of a `Rollout`.
+_SAVED_NAMES = {"zone_crossings": "crossed", "single_download_s": "alone_s"}
 _DOCS = Path(__file__).parents[2] / "docs"
 _ALL_CASES = (*CASES, *CLOUDS, *LARGE, *OUTAGES)
 
@@ -96,7 +98,8 @@ def _simulate_seeds(simulator: Simulator, fleet: Fleet | MovedTag, seed_count: i
         seeded_fleet = replace(fleet, seed=seed)
         outcome = simulator.run(seeded_fleet.scenario())
         last_rollout = seeded_fleet.measured(outcome)[-1]
-        figures.append(_rounded(asdict(last_rollout)))
+        saved_figures = {_SAVED_NAMES.get(name, name): value for name, value in asdict(last_rollout).items()}
+        figures.append(_rounded(saved_figures))
     return figures
 
 

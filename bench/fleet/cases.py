@@ -33,22 +33,28 @@ class FleetCase:
 _DEFAULT_FLEET = Fleet(nodes=0)
 CASES = {
     "equal": FleetCase("Equal nodes", _DEFAULT_FLEET),
-    "mixed": FleetCase("Each tenth node has a third of the speed", replace(_DEFAULT_FLEET, tenth=1 / 3)),
-    "larger": FleetCase("One larger machine has pulled before", replace(_DEFAULT_FLEET, uplink=1250 * MB, larger=4)),
+    "mixed": FleetCase(
+        "Each tenth node has a third of the speed", replace(_DEFAULT_FLEET, slow_node_speed_share=1 / 3)
+    ),
+    "larger": FleetCase(
+        "One larger machine has pulled before", replace(_DEFAULT_FLEET, uplink=1250 * MB, last_node_speedup=4)
+    ),
     "zones": FleetCase("Three zones", replace(_DEFAULT_FLEET, zones=3)),
-    "held": FleetCase("Three zones, one node has the image", replace(_DEFAULT_FLEET, zones=3, is_held=True)),
+    "held": FleetCase("Three zones, one node has the image", replace(_DEFAULT_FLEET, zones=3, has_holder=True)),
     "slow": FleetCase(
         "Links of 40 Mbit/s, 28 MB",
-        replace(_DEFAULT_FLEET, layers_mb=[16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB),
+        replace(_DEFAULT_FLEET, layers_mb=[16, 8, 4], send_speed=5 * MB, receive_speed=5 * MB, uplink=5 * MB),
     ),
     "slower": FleetCase(
-        "The registry has become three times slower", replace(_DEFAULT_FLEET, registry_share=1 / 3, rollouts=2)
+        "The registry has become three times slower", replace(_DEFAULT_FLEET, registry_speed_share=1 / 3, rollouts=2)
     ),
     # The image in the benchmark of Gantry, another mirror, with a hundredth of its bytes.
     # The links have a tenth of the usual speed.
     "40-layers": FleetCase(
         "40 GiB in 40 layers, scaled down",
-        replace(_DEFAULT_FLEET, layers_mb=[10.74] * 40, sends=12.5 * MB, receives=12.5 * MB, uplink=12.5 * MB),
+        replace(
+            _DEFAULT_FLEET, layers_mb=[10.74] * 40, send_speed=12.5 * MB, receive_speed=12.5 * MB, uplink=12.5 * MB
+        ),
     ),
 }
 
@@ -68,8 +74,8 @@ def fleet_rows(results: Results) -> Iterator[list[str]]:
                 format_range(runs, "copies", digits=2),
                 format_range(runs, "crossed", digits=2) if fleet.zones > 1 else "",
                 format_range(runs, "last_s", digits=1),
-                f"{fleet.alone_s:.1f}",
-                f"{fleet.without_s:,.0f}",
+                f"{fleet.single_download_s:.1f}",
+                f"{fleet.without_mirrors_s:,.0f}",
             ]
 
 

@@ -44,11 +44,11 @@ LARGE = {
     ),
     "by-digest": LargeCase("All begin within 1 s, and pull by digest", replace(_ALL_BEGIN_AT_ONCE, by_tag=False)),
     "one-holder": LargeCase(
-        "All begin within 1 s, and one node has the image", replace(_ALL_BEGIN_AT_ONCE, is_held=True)
+        "All begin within 1 s, and one node has the image", replace(_ALL_BEGIN_AT_ONCE, has_holder=True)
     ),
     "losses": LargeCase(
         "Gates and a tenth of the nodes vanish after 2 s",
-        replace(_ALL_BEGIN_AT_ONCE, first=[_ROOT, *_GATES], faults=_REBOOTS),
+        replace(_ALL_BEGIN_AT_ONCE, first_to_start=[_ROOT, *_GATES], faults=_REBOOTS),
         seeds=2,
     ),
     "undivided": LargeCase(
@@ -78,5 +78,5 @@ def large_rows(results: Mapping[str, Runs]) -> Iterator[list[str]]:
                 format_range(runs, "copies", digits=2),
                 format_range(runs, "crossed", digits=2),
                 format_range(runs, "last_fast_s", digits=1),
-                f"{case.fleet.alone_s:.1f}",
+                f"{case.fleet.single_download_s:.1f}",
             ]

@@ -34,7 +34,7 @@ def _run_real_rollouts(fleet: Fleet, rounds: int) -> None:
         nodes=fleet.nodes,
         images=[fleet.layers_mb],
         registry_mbit=int(fleet.uplink / _BYTES_PER_MBIT),
-        node_mbit=int(fleet.sends / _BYTES_PER_MBIT),
+        node_mbit=int(fleet.send_speed / _BYTES_PER_MBIT),
     )
     with Lab(RELEASES["containerd-2.4"], [f"n{number}" for number in range(fleet.nodes)]) as lab:
         lab.repair_and_start()
@@ -44,7 +44,7 @@ def _run_real_rollouts(fleet: Fleet, rounds: int) -> None:
         for _ in range(rounds):
             crossed_before = _cross_zone_bytes(lab)
             result = measure_pulls(lab, replace(case, start_s=evenly_spread_start_s))
-            crossed = (_cross_zone_bytes(lab) - crossed_before) / fleet.size
+            crossed = (_cross_zone_bytes(lab) - crossed_before) / fleet.image_bytes
 
             _print_rollout("real", fleet, copies=result.copies, crossed=crossed, last_s=result.late_s)
             print(f"  idle {result.idle_share:.0%}, {result.failures} failed", flush=True)
@@ -68,7 +68,7 @@ def _simulate_rollouts(simulator: Simulator, fleet: Fleet, rounds: int) -> None:
     for seed in range(rounds):
         seeded_fleet = replace(fleet, seed=seed)
         (rollout,) = seeded_fleet.measured(simulator.run(seeded_fleet.scenario()))
-        _print_rollout("simulated", fleet, copies=rollout.copies, crossed=rollout.crossed, last_s=rollout.last_s)
+        _print_rollout("simulated", fleet, copies=rollout.copies, crossed=rollout.zone_crossings, last_s=rollout.last_s)
 
 
 def _print_rollout(kind: str, fleet: Fleet, *, copies: float, crossed: float, last_s: float) -> None:

@@ -136,7 +136,7 @@ def simulate_rollouts(trouble: dict[str, Any]) -> Outcome:
     """Run the rollouts. `trouble` has further fields for the `Scenario`."""
     images = [Image(f"app{at_s}", [3 * MB, 2 * MB, 1000]) for at_s in ROLLOUTS_S]
     pulls = [Pull(node, f"app{at_s}", at_s) for at_s in ROLLOUTS_S for node in NODES]
-    scenario = Scenario([Host()] * len(NODES), images, pulls, uplink=5 * MB, looks_s=SCRAPES_S, **trouble)
+    scenario = Scenario([Host()] * len(NODES), images, pulls, uplink=5 * MB, look_times_s=SCRAPES_S, **trouble)
     with closing(Simulator()) as simulator:
         return simulator.run(scenario)
 
@@ -168,7 +168,7 @@ def expect_after_40_minutes(query: str, value: int) -> dict[str, Any]:
             0,
             id="rolling restart",
         ),
-        pytest.param({"faults": [Fault(Mishap.CUT, at_s=ROLLOUTS_S[0] + 0.3, for_s=120)]}, 0, id="lost node"),
+        pytest.param({"faults": [Fault(Mishap.NO_NETWORK, at_s=ROLLOUTS_S[0] + 0.3, for_s=120)]}, 0, id="lost node"),
     ],
 )
 def test_the_alert_for_shared_downloads_fires_for_refusals_but_not_for_usual_faults(

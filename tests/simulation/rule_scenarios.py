@@ -15,7 +15,7 @@ from lab.simulation.pulls.fleet import Fleet
 from lab.simulation.pulls.scenario import MB, NO_DEADLINE, Fault, Host, Image, Mishap, Pull, Scenario
 
 #: 1 Gbit/s, which is also the default of `Host.link`.
-FAST = 125 * MB
+FAST_LINK = 125 * MB
 #: In `pull_from_holders`, the holders have the image by this time, and the clients begin to pull it.
 CLIENTS_START_S = 5
 
@@ -23,12 +23,14 @@ CLIENTS_START_S = 5
 # -- hosts --
 
 
-def host_without_deadline(*, sends: float = FAST, options: Mapping[str, str] | None = None, **fields: Any) -> Host:
+def host_without_deadline(
+    *, send_speed: float = FAST_LINK, options: Mapping[str, str] | None = None, **fields: Any
+) -> Host:
     """Return a host that receives fast, and whose pulls stay with other hosts however slow these are.
 
     A mirror normally sends a late pull to the registry. That would rescue the pull, and so hide a broken rule.
     """
-    return replace(Host(link=sends, receives=FAST, options={**NO_DEADLINE, **(options or {})}), **fields)
+    return replace(Host(link=send_speed, receive_speed=FAST_LINK, options={**NO_DEADLINE, **(options or {})}), **fields)
 
 
 def host_without_sharing(*, zone: str = "", **fields: Any) -> Host:
@@ -73,7 +75,7 @@ def pull_from_holders(
     clients: Sequence[Host],
     layers: Sequence[int],
     start_s: float = CLIENTS_START_S,
-    uplink: float = FAST,
+    uplink: float = FAST_LINK,
     **fields: Any,
 ) -> Scenario:
     """Return a scenario in which the holders pull the image "app" first, and the clients at `start_s`.
@@ -86,9 +88,13 @@ def pull_from_holders(
     return Scenario(hosts=hosts, images=[Image("app", layers=layers)], pulls=pulls, uplink=uplink, **fields)
 
 
-def rollout_from_one_holder(*, hosts: int, layers_mb: Sequence[float], link: float, uplink: float = FAST) -> Scenario:
+def rollout_from_one_holder(
+    *, hosts: int, layers_mb: Sequence[float], link: float, uplink: float = FAST_LINK
+) -> Scenario:
     """Return a scenario in which host 0 has an image, and all others begin to pull it within a second.
 
     All hosts send and receive at the speed `link`, and have the usual deadline.
     """
-    return Fleet(nodes=hosts, layers_mb=layers_mb, sends=link, receives=link, uplink=uplink, is_held=True).scenario()
+    return Fleet(
+        nodes=hosts, layers_mb=layers_mb, send_speed=link, receive_speed=link, uplink=uplink, has_holder=True
+    ).scenario()

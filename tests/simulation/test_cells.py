@@ -4,13 +4,13 @@ Each node runs a *mirror*, from which its containerd pulls. One node, the *root*
 registry, unless a *holder* has it already. For each blob, one mirror, its *coordinator*, tells all others from whom to
 copy. But if 5,000 nodes asked one mirror at once, they would wait so long that they take it for dead. So a large
 cluster is divided into *cells*, each with coordinators of its own. Only one node of a cell, its *gate*, fetches the
-blob from outside. Most tests shrink the cells with `cell_nodes`.
+blob from outside. Most tests shrink the cells with `nodes_per_cell`.
 
-A `Fleet` describes the nodes and the image, with speeds in bytes per second; `uplink` is the registry's. `first` lists
-the nodes that begin first, and with `is_held`, node 0 has the image already. In the resulting `Rollout`, `copies` says
-how often the registry has sent the image, and `crossed` how often it has passed between zones. `last_s` is the longest
-pull, `last_fast_s` the longest on a node with full speed and no fault, and `alone_s` the time of a single download, for
-comparison. `make bench NAME=fleet` runs larger cases.
+A `Fleet` describes the nodes and the image, with speeds in bytes per second; `uplink` is the registry's.
+`first_to_start` lists the nodes that begin first, and with `has_holder`, node 0 has the image already. In the resulting
+`Rollout`, `copies` says how often the registry has sent the image, and `zone_crossings` how often it has passed between
+zones. `last_s` is the longest pull, `last_fast_s` the longest on a node with full speed and no fault, and
+`single_download_s` the time of a single download, for comparison. `make bench NAME=fleet` runs larger cases.
 """
 
 from dataclasses import replace
@@ -23,7 +23,15 @@ from lab.simulation.pulls.fleet import Fleet, Rollout
 from lab.simulation.pulls.scenario import MB, Fault, Host, Image, Mishap, Pull, Scenario
 
 #: Four cells. Host 0 is the root, and host 1 the gate of its cell. One download takes 6 s.
-_FLEET = Fleet(nodes=16, cell_nodes=4, layers_mb=[150], sends=50 * MB, receives=50 * MB, uplink=25 * MB, first=[0, 1])
+_FLEET = Fleet(
+    nodes=16,
+    nodes_per_cell=4,
+    layers_mb=[150],
+    send_speed=50 * MB,
+    receive_speed=50 * MB,
+    uplink=25 * MB,
+    first_to_start=[0, 1],
+)
 
 
 def measure_rollout(run: Run, fleet: Fleet) -> Rollout:
@@ -35,7 +43,7 @@ def measure_rollout(run: Run, fleet: Fleet) -> Rollout:
 
 
 @pytest.mark.parametrize("by_tag", [True, False], ids=["by tag", "by digest"])
-def test_thousands_of_nodes(run: Run, by_tag: bool) -> None:
+def test_thousands_of_nodes_take_one_copy_without_false_alarms(run: Run, by_tag: bool) -> None:
     """5,000 nodes take one copy from the registry, and none of them takes a busy mirror for dead."""
     # Each of the 50 simulated hosts causes the load of 100 nodes.
     fleet = Fleet(nodes=5000, stand_ins=50, layers_mb=[8, 4], by_tag=by_tag)
@@ -50,7 +58,7 @@ def test_thousands_of_nodes(run: Run, by_tag: bool) -> None:
 
 def test_without_cells_thousands_of_nodes_overwhelm_the_coordinator(run: Run) -> None:
     """This shows what cells are for, and that the simulated load is heavy enough to matter."""
-    fleet = Fleet(nodes=5000, stand_ins=20, layers_mb=[8, 4], cell_nodes=inf)
+    fleet = Fleet(nodes=5000, stand_ins=20, layers_mb=[8, 4], nodes_per_cell=inf)
 
     rollout = measure_rollout(run, fleet)
 
@@ -58,19 +66,19 @@ def test_without_cells_thousands_of_nodes_overwhelm_the_coordinator(run: Run) ->
 
 
 @pytest.mark.parametrize(
-    ("is_held", "max_copies"), [pytest.param(False, 1.01, id="new"), pytest.param(True, 0.01, id="held")]
+    ("has_holder", "max_copies"), [pytest.param(False, 1.01, id="new"), pytest.param(True, 0.01, id="held")]
 )
-def test_a_layer_enters_a_zone_with_two_cells_only_once(run: Run, is_held: bool, max_copies: float) -> None:
-    fleet = replace(_FLEET, nodes=18, zones=3, layers_mb=[50, 30, 20], first=(), is_held=is_held)
+def test_a_layer_enters_a_zone_with_two_cells_only_once(run: Run, has_holder: bool, max_copies: float) -> None:
+    fleet = replace(_FLEET, nodes=18, zones=3, layers_mb=[50, 30, 20], first_to_start=(), has_holder=has_holder)
 
     rollout = measure_rollout(run, fleet)
 
-    assert 1.99 < rollout.crossed < 2.1  # one copy for each of the two other zones
+    assert 1.99 < rollout.zone_crossings < 2.1  # one copy for each of the two other zones
     assert rollout.copies < max_copies
 
 
 def test_hosts_that_are_alone_in_their_cells_share_one_download(run: Run) -> None:
-    fleet = replace(_FLEET, layers_mb=[20, 10], cell_nodes=1)
+    fleet = replace(_FLEET, layers_mb=[20, 10], nodes_per_cell=1)
     scenario = fleet.scenario()
     # A fleet begins with the pull of another image, which shows the mirrors the speed of the registry.
     earlier_pull, *rollout_pulls = scenario.pulls
@@ -90,31 +98,31 @@ def test_another_host_takes_over_from_a_vanished_gate(run: Run) -> None:
     rollout = measure_rollout(run, replace(_FLEET, faults=[gate_loses_power]))
 
     assert rollout.copies < 1.01
-    assert rollout.last_fast_s < 2.5 * rollout.alone_s  # 15 s, while the gate is away for 20 s
+    assert rollout.last_fast_s < 2.5 * rollout.single_download_s  # 15 s, while the gate is away for 20 s
 
 
-@pytest.mark.parametrize("is_held", [False, True], ids=["new", "held"])
-def test_a_slow_gate_of_a_cell(run: Run, is_held: bool) -> None:
+@pytest.mark.parametrize("has_holder", [False, True], ids=["new", "held"])
+def test_the_slow_gate_of_a_cell_resigns(run: Run, has_holder: bool) -> None:
     """The gate of a cell has a tenth of the speed. It resigns, so that its cell need not wait or go to the registry."""
     slow_gate = 4
     fleet = Fleet(
         nodes=16,
-        cell_nodes=4,
+        nodes_per_cell=4,
         layers_mb=[150],
-        sends=50 * MB,
-        receives=50 * MB,
+        send_speed=50 * MB,
+        receive_speed=50 * MB,
         uplink=25 * MB,
-        first=[0, 1, 2, 3, slow_gate],
-        is_held=is_held,
-        faults=[Fault(Mishap.SLOW, at_s=0, for_s=60, host=slow_gate)],
+        first_to_start=[0, 1, 2, 3, slow_gate],
+        has_holder=has_holder,
+        faults=[Fault(Mishap.SLOW_LINK, at_s=0, for_s=60, host=slow_gate)],
     )
 
     rollout = measure_rollout(run, fleet)
 
     # A new image costs one copy. The slow gate itself becomes late, and takes another 0.35 from the registry.
-    assert rollout.copies < (0.5 if is_held else 1.5)
+    assert rollout.copies < (0.5 if has_holder else 1.5)
     # One download takes 6 s, and a copy from the slow gate would take 30 s. Measured: 10.9 s, and 8.8 s with a holder.
-    assert rollout.last_fast_s < 2 * rollout.alone_s
+    assert rollout.last_fast_s < 2 * rollout.single_download_s
 
 
 def test_the_root_skips_its_cell(run: Run) -> None:
@@ -126,7 +134,7 @@ def test_the_root_skips_its_cell(run: Run) -> None:
     base = [8 * MB] * 3
     scenario = Scenario(
         hosts=[Host(link=25 * MB)] * 6,
-        cell_hosts=2.9,  # a cluster is divided only if it has more hosts than two cells
+        hosts_per_cell=2.9,  # a cluster is divided only if it has more hosts than two cells
         images=[Image("base", layers=[1 * MB], base=base), Image("app", layers=[8 * MB], base=base)],
         pulls=[
             *(Pull(host=host, image="base") for host in others),
@@ -149,4 +157,4 @@ def test_a_restart_of_the_roots_mirror_delays_nobody_for_long(run: Run) -> None:
 
     rollout = measure_rollout(run, replace(_FLEET, nodes=9, layers_mb=[30] * 5, faults=[restart]))
 
-    assert rollout.last_s < 3 * rollout.alone_s
+    assert rollout.last_s < 3 * rollout.single_download_s

@@ -5,9 +5,9 @@ already. If there is none, the *root* downloads it from the registry, and each f
 one before it in a *chain*. When one of these machines vanishes, the others see only silence. They should give it up
 within about 2 s, but not if it is merely slow to respond.
 
-`Mishap.CUT` takes a host's network away, and `REBOOT` its power. Speeds are in bytes per second, and `uplink` is the
-registry's. `OLD` and `NEW` are containerd 1.7 and 2.4. `run` asserts that no attempt has failed. A scenario always
-gives the same run, so a limit can be close to the "measured" figure.
+`Mishap.NO_NETWORK` takes a host's network away, and `REBOOT` its power. Speeds are in bytes per second, and `uplink` is
+the registry's. `OLD_CONTAINERD` and `NEW_CONTAINERD` are containerd 1.7 and 2.4. `run` asserts that no attempt has
+failed. A scenario always gives the same run, so a limit can be close to the "measured" figure.
 """
 
 from dataclasses import replace
@@ -15,15 +15,26 @@ from dataclasses import replace
 import pytest
 
 from lab.simulation.pulls import Run
-from lab.simulation.pulls.cloud import USUAL, WEB_MB, CloudRollout
-from lab.simulation.pulls.scenario import MB, NEW, NO_DEADLINE, OLD, Fault, Host, Image, Mishap, Pull, Scenario
+from lab.simulation.pulls.cloud import USUAL_HOST, WEB_APP_LAYERS_MB, CloudRollout
+from lab.simulation.pulls.scenario import (
+    MB,
+    NEW_CONTAINERD,
+    NO_DEADLINE,
+    OLD_CONTAINERD,
+    Fault,
+    Host,
+    Image,
+    Mishap,
+    Pull,
+    Scenario,
+)
 from tests.simulation.outcomes import pull_of
 
 #: The holder has pulled the image by this time, and the other hosts begin.
 _START_S = 30.0
 #: One download takes 6 s, from the registry as from a peer.
 _IMAGE = Image("app", layers=[20 * MB] * 3)
-_HOST = Host(containerd=NEW, link=10 * MB)
+_HOST = Host(containerd=NEW_CONTAINERD, link=10 * MB)
 #: A pull that gets only its manifest and config from the registry stays below this many bytes.
 _LESS_THAN_A_LAYER = 10_000
 
@@ -32,9 +43,9 @@ def hosts_in_zones(*zones: str) -> list[Host]:
     return [replace(_HOST, options={"zone": zone}) for zone in zones]
 
 
-def rollout(hosts: list[Host], *faults: Fault, is_held: bool = False) -> Scenario:
-    """Return a scenario in which the hosts begin in turn, and so form a chain. With `is_held`, host 0 is a holder."""
-    holders_pulls = [Pull(host=0, image="app", by_tag=True)] if is_held else []
+def rollout(hosts: list[Host], *faults: Fault, has_holder: bool = False) -> Scenario:
+    """Return a scenario in which the hosts begin in turn and so form a chain. With `has_holder`, host 0 is a holder."""
+    holders_pulls = [Pull(host=0, image="app", by_tag=True)] if has_holder else []
     clients = range(len(holders_pulls), len(hosts))
     clients_pulls = [
         Pull(host=host, image="app", at_s=_START_S + 0.2 * turn, by_tag=True) for turn, host in enumerate(clients)
@@ -50,15 +61,15 @@ def rollout(hosts: list[Host], *faults: Fault, is_held: bool = False) -> Scenari
 @pytest.mark.parametrize(
     ("hosts", "max_s"),
     [
-        pytest.param([replace(_HOST, containerd=OLD)] * 2, 8.5, id=OLD),
-        pytest.param([_HOST] * 2, 8.5, id=NEW),
+        pytest.param([replace(_HOST, containerd=OLD_CONTAINERD)] * 2, 8.5, id=OLD_CONTAINERD),
+        pytest.param([_HOST] * 2, 8.5, id=NEW_CONTAINERD),
         pytest.param(hosts_in_zones("a", "b", "b"), 10.5, id="zones"),
     ],
 )
-def test_the_only_holder_vanishes(run: Run, hosts: list[Host], max_s: float) -> None:
+def test_pulls_soon_leave_a_vanished_holder_for_the_registry(run: Run, hosts: list[Host], max_s: float) -> None:
     """The only holder's machine vanishes 2 s into a rollout. The pulls soon notice, and the registry sends the rest."""
-    holder_vanishes = Fault(Mishap.CUT, at_s=_START_S + 2, for_s=60, host=0)
-    scenario = rollout(hosts, holder_vanishes, is_held=True)
+    holder_vanishes = Fault(Mishap.NO_NETWORK, at_s=_START_S + 2, for_s=60, host=0)
+    scenario = rollout(hosts, holder_vanishes, has_holder=True)
 
     _holder_pull, *client_pulls = run(scenario).pulls
 
@@ -81,12 +92,12 @@ def test_a_chain_soon_bypasses_a_host_without_power(run: Run, lost_host: int) ->
     assert sum(pull.registry_bytes for pull in other_pulls) < 61 * MB
 
 
-def test_a_holder_behind_a_long_queue(run: Run) -> None:
+def test_a_holder_behind_a_long_queue_is_not_given_up(run: Run) -> None:
     """A holder is silent for 5 s, and a new connection to it takes over a second. It is still not taken for dead."""
     holder, client = range(2)
-    slow_connections = Fault(Mishap.QUEUE, at_s=_START_S + 1, for_s=8, host=client)
+    slow_connections = Fault(Mishap.FULL_QUEUE, at_s=_START_S + 1, for_s=8, host=client)
     holder_pauses = Fault(Mishap.FREEZE, at_s=_START_S + 2, for_s=5, host=holder)
-    scenario = rollout([Host(link=10 * MB)] * 2, slow_connections, holder_pauses, is_held=True)
+    scenario = rollout([Host(link=10 * MB)] * 2, slow_connections, holder_pauses, has_holder=True)
 
     client_pull = pull_of(run(scenario), host=client)
 
@@ -101,9 +112,9 @@ def test_a_holder_behind_a_long_queue(run: Run) -> None:
     ],
 )
 def test_a_gap_in_the_holders_network_costs_at_most_one_copy(run: Run, gap_s: float, max_registry_bytes: int) -> None:
-    gap = Fault(Mishap.CUT, at_s=_START_S + 2, for_s=gap_s, host=0)
+    gap = Fault(Mishap.NO_NETWORK, at_s=_START_S + 2, for_s=gap_s, host=0)
 
-    _holder_pull, *client_pulls = run(rollout([_HOST] * 4, gap, is_held=True)).pulls
+    _holder_pull, *client_pulls = run(rollout([_HOST] * 4, gap, has_holder=True)).pulls
 
     assert sum(pull.registry_bytes for pull in client_pulls) < max_registry_bytes
 
@@ -111,7 +122,7 @@ def test_a_gap_in_the_holders_network_costs_at_most_one_copy(run: Run, gap_s: fl
 # -- thin links and slow disks --
 
 
-def test_a_gate_below_a_holder(run: Run) -> None:
+def test_a_thin_holder_sends_one_copy_for_two_zones(run: Run) -> None:
     """A holder with a thin link sends the layer once, although two zones need it.
 
     The first client is the *gate* of zone b: it copies from the holder for its whole zone. When a client of zone a
@@ -136,11 +147,13 @@ def test_a_gate_below_a_holder(run: Run) -> None:
     assert sum(pull.registry_bytes for pull in client_pulls) < _LESS_THAN_A_LAYER
 
 
-def test_a_root_waits_for_its_disk(run: Run) -> None:
+def test_a_root_keeps_its_child_during_a_long_fsync(run: Run) -> None:
     """A root that has all bytes is not slow, however long its fsync takes. Its child goes on copying."""
     root, child = range(2)
     # The root receives the layer in 5 s. Its disk needs 15 s for it, and the copy for its child 19 s.
-    slow_disk = Host(link=8 * MB, receives=30 * MB, disk=10 * MB, cached=200 * MB, waits_for_fsync=True)
+    slow_disk = Host(
+        link=8 * MB, receive_speed=30 * MB, disk_speed=10 * MB, page_cache_bytes=200 * MB, waits_for_fsync=True
+    )
     shows_registry_speed = Pull(host=child, image="earlier")
     scenario = Scenario(
         hosts=[slow_disk, Host(options=NO_DEADLINE)],
@@ -157,12 +170,12 @@ def test_a_root_waits_for_its_disk(run: Run) -> None:
 
 def test_mirrors_save_copies_without_delaying_pods(run: Run) -> None:
     """Three typical cloud machines pull and unpack a web application, once with mirrors and once without."""
-    cloud = CloudRollout([USUAL] * 3, WEB_MB)
+    cloud = CloudRollout([USUAL_HOST] * 3, WEB_APP_LAYERS_MB)
 
     with_mirrors = cloud.measured(run(cloud.scenario()))
     without_mirrors = cloud.measured(run(replace(cloud.scenario(), has_mirrors=False)))
 
-    unpacking_s = sum(WEB_MB) * MB / USUAL.unpack_rate
+    unpacking_s = sum(WEB_APP_LAYERS_MB) * MB / USUAL_HOST.unpack_rate
     assert without_mirrors.last_s > unpacking_s  # so the times really include the unpacking
     assert with_mirrors.last_s < 1.05 * without_mirrors.last_s
     assert with_mirrors.copies == pytest.approx(1, abs=0.01)

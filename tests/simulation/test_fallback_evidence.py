@@ -7,7 +7,8 @@ mirror first lets containerd *check* the registry with a request, and stays with
 
 Only evidence about this very pull, or a proved outage, may count. In particular, a *broken pod* on the same host, which
 fails again and again with a wrong name or secret, must not make the registry look broken. A pull that ends within
-`PROMISED_S` has fallen back. `run` asserts that no attempt has failed. `OLD` and `NEW` are containerd 1.7 and 2.4.
+`PROMISED_S` has fallen back. `run` asserts that no attempt has failed. `OLD_CONTAINERD` and `NEW_CONTAINERD` are
+containerd 1.7 and 2.4.
 """
 
 from dataclasses import replace
@@ -17,8 +18,8 @@ import pytest
 from lab.simulation.pulls import Run, registry
 from lab.simulation.pulls.scenario import (
     MB,
-    NEW,
-    OLD,
+    NEW_CONTAINERD,
+    OLD_CONTAINERD,
     STALLS_BODY,
     Fault,
     Host,
@@ -38,9 +39,9 @@ HOLDER, CLIENT = range(2)
 START_S = 30.0
 #: The registry needs 2.4 s for this image, and the slow holder 48 s.
 IMAGE = Image("app", layers=[2 * MB] * 12)
-PROMISED_S = promised_s(without_s=2.4)
+PROMISED_S = promised_s(without_mirrors_s=2.4)
 
-both_releases = pytest.mark.parametrize("release", [OLD, NEW])
+both_releases = pytest.mark.parametrize("release", [OLD_CONTAINERD, NEW_CONTAINERD])
 
 
 def with_slow_holder(client: Host, *, by_tag: bool, clients: int = 1) -> Scenario:
@@ -50,7 +51,7 @@ def with_slow_holder(client: Host, *, by_tag: bool, clients: int = 1) -> Scenari
         hosts=[Host(link=50 * MB), *[client] * clients],
         images=[IMAGE],
         pulls=[Pull(host=HOLDER, image="app"), *pulls],
-        faults=[Fault(Mishap.CRAWL, at_s=START_S - 1, for_s=300, host=HOLDER)],
+        faults=[Fault(Mishap.VERY_SLOW_LINK, at_s=START_S - 1, for_s=300, host=HOLDER)],
         uplink=10 * MB,
         needs_login=True,
     )
@@ -84,7 +85,7 @@ def test_a_broken_repository_leaves_others_their_deadline(run: Run, release: str
     assert pull_of(outcome, host=CLIENT).seconds < PROMISED_S
 
 
-def test_a_registry_that_hides_the_repository(run: Run) -> None:
+def test_a_pull_falls_back_although_checks_get_a_404(run: Run) -> None:
     """Some registries give a check without a secret a 404. The pull still falls back, as it has got its tag there."""
     client = Host(check_error=f"{registry.NAME}/app: not found")
 
@@ -93,7 +94,7 @@ def test_a_registry_that_hides_the_repository(run: Run) -> None:
     assert pull_of(outcome, host=CLIENT).seconds < PROMISED_S
 
 
-def test_a_mirror_starts_during_the_pull(run: Run) -> None:
+def test_a_mirror_that_missed_the_manifest_still_falls_back(run: Run) -> None:
     """A mirror that has not seen the pull's manifest must not check with a layer's digest instead.
 
     The registry responds to that with a 500, which would look like an outage, and keep the pull with the slow holder.
@@ -113,10 +114,10 @@ def test_a_mirror_starts_during_the_pull(run: Run) -> None:
 @pytest.mark.parametrize(
     ("release", "status"),
     [
-        pytest.param(OLD, 503, id="down, 1.7"),
-        pytest.param(NEW, 503, id="down, 2.4"),
-        pytest.param(NEW, None, id="silent, 2.4"),
-        pytest.param(NEW, 404, id="image lost, 2.4"),
+        pytest.param(OLD_CONTAINERD, 503, id="down, 1.7"),
+        pytest.param(NEW_CONTAINERD, 503, id="down, 2.4"),
+        pytest.param(NEW_CONTAINERD, None, id="silent, 2.4"),
+        pytest.param(NEW_CONTAINERD, 404, id="image lost, 2.4"),
     ],
 )
 def test_no_pull_leaves_for_a_registry_that_has_just_failed(run: Run, release: str, status: int | None) -> None:

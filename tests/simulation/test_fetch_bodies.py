@@ -34,13 +34,13 @@ _LESS_THAN_A_LAYER = 10_000
 # -- a small or suspect layer is verified before the response begins, unless somebody can't wait for that --
 
 
-def test_a_small_layer_in_a_chain(run: Run) -> None:
+def test_a_small_layer_is_passed_on_while_it_arrives(run: Run) -> None:
     """A mirror does not hold back a small layer that is still arriving at the host from which it copies.
 
     Four hosts pull a new layer. The *root* downloads it from the registry, and each of the others copies the file that
     the containerd before it is writing. A mirror that waited for the whole layer would delay all hosts behind it.
     """
-    slow = host_without_deadline(sends=2 * MB)
+    slow = host_without_deadline(send_speed=2 * MB)
     scenario = pull_from_root(root=slow, children=[slow] * 3, layers=[4 * MB], uplink=2 * MB)
 
     slowest_pull_s = max(run(scenario).seconds)
@@ -49,12 +49,12 @@ def test_a_small_layer_in_a_chain(run: Run) -> None:
     assert slowest_pull_s < 5
 
 
-def test_a_small_layer_takes_long(run: Run) -> None:
+def test_a_slow_small_layer_gets_its_headers_early(run: Run) -> None:
     """A mirror begins its response early if a small layer takes too long to read first.
 
     The holder needs 40 s for the layer. If containerd got no headers until then, it would go to the registry.
     """
-    slow_holder = host_without_sharing(sends=100_000)
+    slow_holder = host_without_sharing(send_speed=100_000)
     scenario = pull_from_holders(holders=[slow_holder], clients=[host_without_deadline()], layers=[4 * MB])
 
     client_pull = pull_of_last_host(run(scenario))
@@ -62,7 +62,7 @@ def test_a_small_layer_takes_long(run: Run) -> None:
     assert client_pull.registry_bytes < _LESS_THAN_A_LAYER
 
 
-def test_a_rejected_layer_takes_long(simulator: Simulator) -> None:
+def test_in_an_outage_headers_precede_a_slow_verification(simulator: Simulator) -> None:
     """While the registry is down, the mirror sends the headers before it verifies a suspect layer.
 
     The holder sends wrong bytes, so the first attempt fails. In the next one, the mirror verifies the layer before it
@@ -71,10 +71,10 @@ def test_a_rejected_layer_takes_long(simulator: Simulator) -> None:
     """
     holder, client = range(2)
     # The holder needs 40 s for the layer, so this lasts until the end of the first attempt.
-    wrong_bytes = Fault(Mishap.LIE, at_s=CLIENTS_START_S + 5, for_s=36, host=holder)
+    wrong_bytes = Fault(Mishap.MIRROR_CORRUPTS, at_s=CLIENTS_START_S + 5, for_s=36, host=holder)
     client_with_deadline = Host()  # the deadline makes it check the registry, and so notice that it is down
     scenario = pull_from_holders(
-        holders=[host_without_sharing(sends=1 * MB)],
+        holders=[host_without_sharing(send_speed=1 * MB)],
         clients=[client_with_deadline],
         layers=[40 * MB],
         faults=[wrong_bytes],
@@ -103,10 +103,12 @@ def test_a_rejected_layer_takes_long(simulator: Simulator) -> None:
         pytest.param(125, 5, 0.45, id="the far one is slow"),
     ],
 )
-def test_two_holders(run: Run, near_mb_per_s: int, far_mb_per_s: int, max_s: float) -> None:
+def test_two_holders_share_a_layer_according_to_their_speeds(
+    run: Run, near_mb_per_s: int, far_mb_per_s: int, max_s: float
+) -> None:
     """Two holders share a layer according to their speeds, so a much slower one does not set the pace."""
-    near = host_without_sharing(sends=near_mb_per_s * MB)
-    far = host_without_sharing(sends=far_mb_per_s * MB, zone="b")
+    near = host_without_sharing(send_speed=near_mb_per_s * MB)
+    far = host_without_sharing(send_speed=far_mb_per_s * MB, zone="b")
     scenario = pull_from_holders(holders=[near, far], clients=[host_without_sharing()], layers=[40 * MB])
 
     client_pull = pull_of_last_host(run(scenario))
@@ -119,8 +121,8 @@ def test_a_holder_is_not_judged_by_its_first_bytes(run: Run) -> None:
 
     This layer is too small for that, so the very slow far holder gets no stripe.
     """
-    near = host_without_sharing(sends=60 * MB)
-    far = host_without_sharing(sends=1 * MB, zone="b")
+    near = host_without_sharing(send_speed=60 * MB)
+    far = host_without_sharing(send_speed=1 * MB, zone="b")
     scenario = pull_from_holders(holders=[near, far], clients=[host_without_sharing()], layers=[12 * MB])
 
     client_pull = pull_of_last_host(run(scenario))
@@ -129,10 +131,10 @@ def test_a_holder_is_not_judged_by_its_first_bytes(run: Run) -> None:
     assert client_pull.seconds < 1
 
 
-def test_a_slow_client(run: Run) -> None:
+def test_a_client_with_a_slow_disk_requests_no_stripes(run: Run) -> None:
     """A client requests no stripes if its own disk is the limit, since a second holder can't help then."""
     scenario = pull_from_holders(
-        holders=[host_without_sharing()] * 2, clients=[host_without_deadline(disk=10 * MB)], layers=[40 * MB]
+        holders=[host_without_sharing()] * 2, clients=[host_without_deadline(disk_speed=10 * MB)], layers=[40 * MB]
     )
 
     outcome = run(scenario)

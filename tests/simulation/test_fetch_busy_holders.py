@@ -15,7 +15,7 @@ test's rule, search `app/` for the test's name.
 from dataclasses import replace
 
 from lab.simulation.pulls import Run
-from lab.simulation.pulls.scenario import MB, ONE_SLOT
+from lab.simulation.pulls.scenario import MB, ONE_UPLOAD_SLOT
 from tests.simulation.outcomes import count_requests, pull_of_last_host
 from tests.simulation.rule_scenarios import host_without_deadline, pull_from_holders, rollout_from_one_holder
 
@@ -26,9 +26,9 @@ _LESS_THAN_A_LAYER = 10_000
 # -- the clients copy from each other --
 
 
-def test_hosts_wait_in_line(run: Run) -> None:
+def test_refused_clients_wait_for_a_parent(run: Run) -> None:
     """Clients that a busy holder has refused wait for a parent, instead of forcing the holder."""
-    slow = host_without_deadline(sends=2 * MB)
+    slow = host_without_deadline(send_speed=2 * MB)
     scenario = pull_from_holders(holders=[slow], clients=[slow] * 4, layers=[5 * MB] * 3, start_s=40)
 
     slowest_pull_s = max(run(scenario).seconds)
@@ -37,7 +37,7 @@ def test_hosts_wait_in_line(run: Run) -> None:
     assert slowest_pull_s < 25
 
 
-def test_children_of_a_holder(run: Run) -> None:
+def test_clients_of_a_busy_holder_offer_themselves_as_parents(run: Run) -> None:
     """A client that copies from a holder in demand offers itself as a parent.
 
     The first clients find the holder without any coordinator, so no coordinator knows that they are receiving the
@@ -52,7 +52,7 @@ def test_children_of_a_holder(run: Run) -> None:
     assert slowest_pull_s < 13.3
 
 
-def test_a_busy_holder_refuses(run: Run) -> None:
+def test_a_first_request_does_not_force_a_busy_holder(run: Run) -> None:
     """A client's first request does not force the only holder, and a parent may usually refuse too.
 
     If all five clients forced the holder, its link would be too slow for each of them.
@@ -66,17 +66,17 @@ def test_a_busy_holder_refuses(run: Run) -> None:
     assert slowest_pull_s < 11.3
 
 
-# -- with the options `ONE_SLOT`, a mirror sends one layer at a time, and refuses even a forced request for another --
+# -- with `ONE_UPLOAD_SLOT`, a mirror sends one layer at a time, and refuses even a forced request for another --
 
 
-def test_the_own_download_has_the_upload_slot(run: Run) -> None:
+def test_a_client_waits_behind_its_own_download(run: Run) -> None:
     """A client waits without limit for a holder that is busy with another layer for this very client.
 
     A client normally gives up a holder that keeps refusing, and goes to the registry. Here the second layer is refused
     for about 25 s, but only because the first one is arriving at full speed.
     """
     without_parents = {"herd": "false"}
-    one_slot = host_without_deadline(sends=1 * MB, options=ONE_SLOT | without_parents)
+    one_slot = host_without_deadline(send_speed=1 * MB, options=ONE_UPLOAD_SLOT | without_parents)
     scenario = pull_from_holders(holders=[one_slot], clients=[one_slot], layers=[25 * MB, 24 * MB])
 
     client_pull = pull_of_last_host(run(scenario))
@@ -84,13 +84,13 @@ def test_the_own_download_has_the_upload_slot(run: Run) -> None:
     assert client_pull.registry_bytes < _LESS_THAN_A_LAYER
 
 
-def test_one_upload_slot(run: Run) -> None:
+def test_refused_clients_back_off_and_then_bypass_the_coordinator(run: Run) -> None:
     """Clients that the holder keeps refusing ask less and less often, and in the end bypass the coordinator.
 
     Two clients want three layers each, so most requests are refused. For a layer that neither has yet, the coordinator
     can only send them back to the holder. After seven such refusals, a client asks the holder directly again.
     """
-    one_slot = host_without_deadline(sends=2 * MB, options=ONE_SLOT)
+    one_slot = host_without_deadline(send_speed=2 * MB, options=ONE_UPLOAD_SLOT)
     scenario = pull_from_holders(holders=[one_slot], clients=[one_slot] * 2, layers=[12 * MB] * 3)
 
     outcomes = [run(replace(scenario, seed=seed)) for seed in range(5)]

@@ -20,7 +20,7 @@ from lab.simulation.pulls.scenario import MB, Fault, Host, Mishap
 from tests.simulation.outcomes import pull_of, pull_of_last_host
 from tests.simulation.rule_scenarios import (
     CLIENTS_START_S,
-    FAST,
+    FAST_LINK,
     freeze_for_a_minute,
     host_without_deadline,
     host_without_sharing,
@@ -30,7 +30,7 @@ from tests.simulation.rule_scenarios import (
 # -- the search for holders must cost little time --
 
 
-def test_a_single_candidate(run: Run) -> None:
+def test_a_single_candidate_is_asked_without_a_probe(run: Run) -> None:
     """A client asks the only candidate for the blob at once, without a probe.
 
     There is nothing to choose, so a probe would only double the round trips. The nine layers are so tiny that the pull
@@ -45,7 +45,7 @@ def test_a_single_candidate(run: Run) -> None:
     assert client_pull.seconds < 0.45
 
 
-def test_frozen_candidates(run: Run) -> None:
+def test_frozen_candidates_do_not_delay_further_probes(run: Run) -> None:
     """A search probes further candidates without waiting for the first probes to time out.
 
     The three holders in the client's zone freeze just before the pull. Only the fourth, which is asked last, responds.
@@ -66,7 +66,7 @@ def test_frozen_candidates(run: Run) -> None:
     assert client_pull.seconds < 0.2
 
 
-def test_holders_behind_a_firewall(run: Run) -> None:
+def test_unreachable_holders_are_not_awaited_for_each_layer(run: Run) -> None:
     """A client remembers that holders are unreachable, and does not wait for them again at each layer.
 
     Both holders announce their layers, but accept no connection. So all nine layers must come from the registry.
@@ -80,12 +80,12 @@ def test_holders_behind_a_firewall(run: Run) -> None:
     assert client_pull.seconds < 1
 
 
-def test_a_better_holder_appears(run: Run) -> None:
+def test_a_client_of_a_slow_holder_finds_a_faster_one(run: Run) -> None:
     """A client that has a slow holder searches again, and finds a fast one that was down at first."""
     _slow_holder, fast_holder, client = range(3)
     down_until_2_s_into_the_pull = Fault(Mishap.RESTART, at_s=CLIENTS_START_S - 3, for_s=5, host=fast_holder)
     scenario = pull_from_holders(
-        holders=[host_without_sharing(sends=60_000), host_without_sharing(sends=FAST)],
+        holders=[host_without_sharing(send_speed=60_000), host_without_sharing(send_speed=FAST_LINK)],
         clients=[host_without_deadline()],
         layers=[2 * MB],
         faults=[down_until_2_s_into_the_pull],
@@ -100,14 +100,14 @@ def test_a_better_holder_appears(run: Run) -> None:
 # -- a frozen holder is given up soon, but a slow one is kept if there is nothing better --
 
 
-def test_holders_freeze(run: Run) -> None:
+def test_each_frozen_holder_costs_only_a_second(run: Run) -> None:
     """Each frozen holder costs a second, however many have failed before it.
 
     A mirror grows more patient when it runs out of holders. Here five freeze during the pull, but a sixth is still
     untried, so the time limit must not grow from one to the next.
     """
     *near_holders, _far_holder, client = range(7)
-    near = host_without_sharing(sends=5 * MB)  # needs 1.4 s, so it freezes in the middle of the layer
+    near = host_without_sharing(send_speed=5 * MB)  # needs 1.4 s, so it freezes in the middle of the layer
     far = host_without_sharing(zone="b")
     scenario = pull_from_holders(
         holders=[near] * 5 + [far],
@@ -122,7 +122,7 @@ def test_holders_freeze(run: Run) -> None:
     assert client_pull.seconds < 7
 
 
-def test_only_a_slow_holder_delivers(run: Run) -> None:
+def test_a_slow_holder_is_not_left_for_a_frozen_one(run: Run) -> None:
     """A client stays with a slow holder if the only other one is frozen.
 
     A slow holder is normally a reason to try another one. But each new try of the frozen holder would interrupt the
@@ -130,7 +130,7 @@ def test_only_a_slow_holder_delivers(run: Run) -> None:
     """
     frozen_holder, _slow_holder, client = range(3)
     scenario = pull_from_holders(
-        holders=[host_without_sharing(sends=100_000)] * 2,
+        holders=[host_without_sharing(send_speed=100_000)] * 2,
         clients=[host_without_deadline()],
         layers=[1 * MB],
         faults=freeze_for_a_minute(hosts=[frozen_holder], at_s=CLIENTS_START_S - 0.1),
@@ -142,7 +142,7 @@ def test_only_a_slow_holder_delivers(run: Run) -> None:
     assert client_pull.seconds < 15
 
 
-def test_a_frozen_holder_of_the_manifest(run: Run) -> None:
+def test_a_head_request_soon_gives_up_a_frozen_holder(run: Run) -> None:
     """The HEAD request that begins a pull gives up a frozen holder at once, if the registry works.
 
     The deadline covers only downloads, so it would not end this request's wait for the only holder.
@@ -162,7 +162,7 @@ def test_a_frozen_holder_of_the_manifest(run: Run) -> None:
     assert client_pull.seconds < 10
 
 
-def test_a_congested_holder(simulator: Simulator) -> None:
+def test_without_a_registry_patience_grows_for_a_congested_holder(simulator: Simulator) -> None:
     """A client that has lost the registry grows patient enough for a very slow holder.
 
     A round trip to the holder takes 2.4 s, while a holder normally gets 1 s to respond. So the time limit must grow
@@ -171,7 +171,7 @@ def test_a_congested_holder(simulator: Simulator) -> None:
     """
     _holder, client = range(2)
     start_s = 30
-    client_loses_registry = Fault(Mishap.BLOCK, at_s=start_s - 1, for_s=300, host=client)
+    client_loses_registry = Fault(Mishap.NO_REGISTRY, at_s=start_s - 1, for_s=300, host=client)
     scenario = pull_from_holders(
         holders=[host_without_deadline(latency_s=1.2)],
         clients=[host_without_deadline()],

@@ -20,15 +20,15 @@ from collections.abc import Sequence
 import pytest
 
 from lab.simulation.pulls import Run
-from lab.simulation.pulls.scenario import MB, ORDERS, Image, Pull, Scenario
+from lab.simulation.pulls.scenario import MB, REAL_LAYER_ORDERS, Image, Pull, Scenario
 from tests.simulation.outcomes import count_requests, pull_of, pull_of_last_host
-from tests.simulation.rule_scenarios import CLIENTS_START_S, FAST, host_without_deadline, pull_from_root
+from tests.simulation.rule_scenarios import CLIENTS_START_S, FAST_LINK, host_without_deadline, pull_from_root
 
 #: Orders in which containerd requests the layers of an image, which may have up to 40.
 _FORWARDS = range(40)
 _BACKWARDS = range(40)[::-1]
 #: A bad order that was recorded from a real containerd.
-_FIRST_LAYERS_LAST = ORDERS[11]
+_FIRST_LAYERS_LAST = REAL_LAYER_ORDERS[11]
 
 
 # -- a pull is reordered if that helps its children, and does it no harm --
@@ -41,11 +41,13 @@ _FIRST_LAYERS_LAST = ORDERS[11]
         pytest.param(_BACKWARDS, [4 * MB] * 24, 5.6, id="many"),  # One download takes 3.8 s. Measured: 5.1 s.
     ],
 )
-def test_first_layers_last(run: Run, root_order: Sequence[int], layers: list[int], max_s: float) -> None:
+def test_a_root_that_requests_first_layers_last_is_reordered(
+    run: Run, root_order: Sequence[int], layers: list[int], max_s: float
+) -> None:
     """The root's pull is reordered, so that a child that needs the first layers first can keep up."""
     scenario = pull_from_root(
-        root=host_without_deadline(sends=25 * MB, order=root_order),
-        children=[host_without_deadline(order=_FORWARDS)],
+        root=host_without_deadline(send_speed=25 * MB, layer_order=root_order),
+        children=[host_without_deadline(layer_order=_FORWARDS)],
         layers=layers,
         uplink=25 * MB,
     )
@@ -59,12 +61,14 @@ def test_first_layers_last(run: Run, root_order: Sequence[int], layers: list[int
 @pytest.mark.parametrize(
     "layers", [pytest.param([1 * MB] * 12, id="few bytes"), pytest.param([15 * MB] * 5, id="few layers")]
 )
-def test_a_small_pull(run: Run, layers: list[int]) -> None:
+def test_a_small_pull_is_not_reordered(run: Run, layers: list[int]) -> None:
     """A pull with less than 32 MiB or fewer than six layers is not reordered, however bad its order is.
 
     No child waits long for so few bytes. And with five layers, the slots of any two hosts have a layer in common.
     """
-    scenario = pull_from_root(root=host_without_deadline(order=_BACKWARDS), children=[], layers=layers, uplink=FAST)
+    scenario = pull_from_root(
+        root=host_without_deadline(layer_order=_BACKWARDS), children=[], layers=layers, uplink=FAST_LINK
+    )
 
     outcome = run(scenario)
 
@@ -73,7 +77,7 @@ def test_a_small_pull(run: Run, layers: list[int]) -> None:
     assert count_requests(outcome) == len(layers) + 3
 
 
-def test_a_larger_pull_follows(run: Run) -> None:
+def test_a_pull_is_not_reordered_if_a_larger_one_follows(run: Run) -> None:
     """A pull is not reordered if a larger one has begun after it on the same host.
 
     containerd has one queue for all pulls. So a layer of "small" that moved to the end would wait for all of "large".
@@ -81,7 +85,7 @@ def test_a_larger_pull_follows(run: Run) -> None:
     """
     holder, client = range(2)
     scenario = Scenario(
-        hosts=[host_without_deadline(sends=25 * MB), host_without_deadline(order=_FIRST_LAYERS_LAST)],
+        hosts=[host_without_deadline(send_speed=25 * MB), host_without_deadline(layer_order=_FIRST_LAYERS_LAST)],
         # The index delays "small" by one request. So containerd queues the layers of "large" right behind its layers.
         images=[Image("small", layers=[6 * MB] * 12, has_index=True), Image("large", layers=[50 * MB] * 4)],
         pulls=[
@@ -90,7 +94,7 @@ def test_a_larger_pull_follows(run: Run) -> None:
             Pull(host=client, image="small", at_s=CLIENTS_START_S),
             Pull(host=client, image="large", at_s=CLIENTS_START_S + 0.005),
         ],
-        uplink=FAST,
+        uplink=FAST_LINK,
     )
 
     small_pull = pull_of(run(scenario), host=client, image="small")
@@ -99,7 +103,7 @@ def test_a_larger_pull_follows(run: Run) -> None:
     assert small_pull.seconds < 5
 
 
-def test_an_earlier_pull(run: Run) -> None:
+def test_an_earlier_pull_does_not_prevent_reordering(run: Run) -> None:
     """A pull is still reordered if the host's other pull has begun before it.
 
     The root is pulling "a" when it begins "b" in a bad order. "a" is ahead in containerd's queue anyway, so a layer of
@@ -107,7 +111,7 @@ def test_an_earlier_pull(run: Run) -> None:
     """
     root, child = range(2)
     scenario = Scenario(
-        hosts=[host_without_deadline(sends=25 * MB, order=_FIRST_LAYERS_LAST), host_without_deadline()],
+        hosts=[host_without_deadline(send_speed=25 * MB, layer_order=_FIRST_LAYERS_LAST), host_without_deadline()],
         images=[Image("a", layers=[30 * MB]), Image("b", layers=[8 * MB] * 9)],
         pulls=[
             Pull(host=root, image="a"),
@@ -129,7 +133,7 @@ def test_an_earlier_pull(run: Run) -> None:
 # Its mirror reorders only the requests that are far ahead of their turn, so some small layers stay in the slots.
 
 
-def test_all_slots_wait_for_minutes(run: Run) -> None:
+def test_early_headers_let_a_childs_request_wait_for_minutes(run: Run) -> None:
     """A child's request can wait for minutes, since the mirror sends the response headers ahead of the body.
 
     containerd would go to the registry after 30 s without headers. The pull as a whole makes progress, because one of
@@ -139,7 +143,7 @@ def test_all_slots_wait_for_minutes(run: Run) -> None:
     small_layers = [1_500_000] * 6
     scenario = pull_from_root(
         root=host_without_deadline(),
-        children=[host_without_deadline(order=_BACKWARDS)],
+        children=[host_without_deadline(layer_order=_BACKWARDS)],
         layers=large_layers + small_layers,
         uplink=0.3 * MB,
     )
@@ -149,7 +153,7 @@ def test_all_slots_wait_for_minutes(run: Run) -> None:
     assert outcome.copies < 1.01  # the registry has sent each layer once
 
 
-def test_a_starved_pull(run: Run) -> None:
+def test_a_starved_child_frees_its_slots_for_existing_layers(run: Run) -> None:
     """A child that has received nothing for almost 3 minutes frees its slots, and copies the layers that exist.
 
     With eleven small layers, these take all three slots. If they stayed there, the mirror would give up after 3 minutes
@@ -158,8 +162,8 @@ def test_a_starved_pull(run: Run) -> None:
     large_layers = [19 * MB] * 3
     small_layers = [1_500_000] * 11
     scenario = pull_from_root(
-        root=host_without_deadline(order=_FORWARDS),
-        children=[host_without_deadline(order=_BACKWARDS)],
+        root=host_without_deadline(layer_order=_FORWARDS),
+        children=[host_without_deadline(layer_order=_BACKWARDS)],
         layers=large_layers + small_layers,
         uplink=0.28 * MB,
     )

@@ -6,11 +6,11 @@ copies that host's growing file. The parent that downloads from the registry is 
 only what hosts report to it: not that a holder has recovered, or that a firewall separates child and parent. So the
 child must decide for itself when to end the wait.
 
-Hosts are numbered from 0, holders first, and send 125 MB/s by default. `uplink` is the registry's speed, and `stream`
-that of one connection to it. A plain `Host` has a *deadline*, at which a late pull leaves for the registry. That would
-hide a broken rule, so a `host_without_deadline` has none. A `host_without_sharing` also never talks to a coordinator.
-`run` asserts that no pull has failed. A scenario always gives the same run, so a limit can be close to the "measured"
-figure. To find a test's rule, search `app/` for the test's name.
+Hosts are numbered from 0, holders first, and send 125 MB/s by default. `uplink` is the registry's speed, and
+`connection_speed` that of one connection to it. A plain `Host` has a *deadline*, at which a late pull leaves for the
+registry. That would hide a broken rule, so a `host_without_deadline` has none. A `host_without_sharing` also never
+talks to a coordinator. `run` asserts that no pull has failed. A scenario always gives the same run, so a limit can be
+close to the "measured" figure. To find a test's rule, search `app/` for the test's name.
 """
 
 from lab.simulation.pulls import Run
@@ -18,7 +18,7 @@ from lab.simulation.pulls.scenario import MB, Fault, Host, Image, Mishap, Pull, 
 from tests.simulation.outcomes import count_requests, pull_of, pull_of_last_host
 from tests.simulation.rule_scenarios import (
     CLIENTS_START_S,
-    FAST,
+    FAST_LINK,
     freeze_for_a_minute,
     host_without_deadline,
     host_without_sharing,
@@ -38,8 +38,8 @@ def test_a_parent_replaces_a_frozen_holder(run: Run) -> None:
     holder, _client_with_deadline, client_without_deadline = range(3)
     start_s = 20
     scenario = pull_from_holders(
-        holders=[host_without_deadline(sends=10 * MB)],
-        clients=[Host(), host_without_deadline(receives=10 * MB)],
+        holders=[host_without_deadline(send_speed=10 * MB)],
+        clients=[Host(), host_without_deadline(receive_speed=10 * MB)],
         layers=[60 * MB],
         start_s=start_s,
         uplink=10 * MB,
@@ -52,7 +52,7 @@ def test_a_parent_replaces_a_frozen_holder(run: Run) -> None:
     assert pull_without_deadline.seconds < 22
 
 
-def test_a_holder_thaws(run: Run) -> None:
+def test_a_waiting_client_returns_to_its_recovered_holder(run: Run) -> None:
     """A client that is waiting for a parent returns to its holder when that recovers.
 
     The only holder freezes for 2.5 s in the middle of the layer. No other host is downloading, so no parent will come.
@@ -71,7 +71,7 @@ def test_a_holder_thaws(run: Run) -> None:
     assert client_pull.seconds < 4
 
 
-def test_a_holder_outside_the_herd(run: Run) -> None:
+def test_a_waiting_child_finds_a_holder_unknown_to_coordinators(run: Run) -> None:
     """A child whose root is stuck keeps searching for holders, and finds one that no coordinator knows.
 
     The root loses the registry early in its download. Another host then pulls the image on its own, without telling a
@@ -79,15 +79,15 @@ def test_a_holder_outside_the_herd(run: Run) -> None:
     """
     root, holder, child = range(3)
     scenario = Scenario(
-        hosts=[host_without_deadline(receives=2 * MB), host_without_sharing(), host_without_deadline()],
+        hosts=[host_without_deadline(receive_speed=2 * MB), host_without_sharing(), host_without_deadline()],
         images=[Image("app", layers=[5 * MB] * 3)],
         pulls=[
             Pull(host=root, image="app"),
             Pull(host=holder, image="app", at_s=1),
             Pull(host=child, image="app", at_s=0.1),
         ],
-        faults=[Fault(Mishap.BLOCK, at_s=0.5, for_s=12, host=root)],
-        uplink=FAST,
+        faults=[Fault(Mishap.NO_REGISTRY, at_s=0.5, for_s=12, host=root)],
+        uplink=FAST_LINK,
     )
 
     child_pull = pull_of(run(scenario), host=child)
@@ -99,7 +99,7 @@ def test_a_holder_outside_the_herd(run: Run) -> None:
 # -- a child gives up a parent that will never deliver, but not one that only pauses --
 
 
-def test_a_root_behind_a_firewall(run: Run) -> None:
+def test_a_child_leaves_an_unreachable_root_for_the_registry(run: Run) -> None:
     """A child that can't connect to the root goes to the registry after some seconds.
 
     The root can still report to the coordinator, which therefore assigns it as the parent again and again.
@@ -108,7 +108,7 @@ def test_a_root_behind_a_firewall(run: Run) -> None:
         root=host_without_deadline(has_firewall=True),
         children=[host_without_deadline()],
         layers=[20 * MB],
-        stream=1 * MB,
+        connection_speed=1 * MB,
     )
 
     child_pull = pull_of_last_host(run(scenario))
@@ -117,7 +117,7 @@ def test_a_root_behind_a_firewall(run: Run) -> None:
     assert child_pull.seconds < 20 + 8
 
 
-def test_the_same_image_in_two_repositories(run: Run) -> None:
+def test_a_child_stops_asking_for_another_repositorys_manifest(run: Run) -> None:
     """A child stops asking for the root's manifest after a few refusals.
 
     Two hosts pull the same digest from different repositories. A mirror serves content only under a repository from
@@ -136,7 +136,7 @@ def test_the_same_image_in_two_repositories(run: Run) -> None:
     assert child_pull.seconds < 2
 
 
-def test_a_registry_with_long_gaps(run: Run) -> None:
+def test_children_learn_to_tolerate_the_roots_long_pauses(run: Run) -> None:
     """Children learn how long the root's download pauses, and stop taking such a pause for a failure.
 
     containerd writes 1 MiB at a time, so with this slow registry, the root's file grows only every 7 s. A child

@@ -23,7 +23,7 @@ from tests.simulation.rule_scenarios import (
 )
 
 
-def test_a_holder_in_another_zone(run: Run) -> None:
+def test_a_far_holders_layer_enters_the_zone_only_once(run: Run) -> None:
     """If three clients of one zone need a layer that only another zone has, it passes between the zones once."""
     scenario = pull_from_holders(
         holders=[host_without_deadline(options={"zone": "a"})],
@@ -31,13 +31,13 @@ def test_a_holder_in_another_zone(run: Run) -> None:
         layers=[20 * MB],
     )
 
-    bytes_between_zones = run(scenario).crossed_bytes
+    bytes_between_zones = run(scenario).cross_zone_bytes
 
     # One copy has 20 MB, and the mirrors' messages count too. Measured: 20.4 MB.
     assert bytes_between_zones < 25 * MB
 
 
-def test_small_layers_from_another_zone(run: Run) -> None:
+def test_small_layers_come_straight_from_a_far_holder(run: Run) -> None:
     """A client gets a small layer straight from a far holder, without asking a coordinator.
 
     For 2 kB, the coordinator costs more than it saves. Each of the nine layers takes just two round trips to the
@@ -53,13 +53,13 @@ def test_small_layers_from_another_zone(run: Run) -> None:
     assert client_pull.seconds < 0.58
 
 
-def test_the_near_holder_freezes(run: Run) -> None:
+def test_a_far_holder_replaces_a_frozen_near_one(run: Run) -> None:
     """If the holder in the client's zone freezes during the pull, the client asks a far holder directly.
 
     A stalled pull would be worse than the cost of the traffic.
     """
     near_holder, _far_holder, client = range(3)
-    in_zone_a = host_without_deadline(sends=10 * MB, options={"zone": "a"})  # needs 0.7 s for the layer
+    in_zone_a = host_without_deadline(send_speed=10 * MB, options={"zone": "a"})  # needs 0.7 s for the layer
     in_zone_b = host_without_deadline(options={"zone": "b"})
     scenario = pull_from_holders(
         holders=[in_zone_a, in_zone_b],
@@ -74,7 +74,7 @@ def test_the_near_holder_freezes(run: Run) -> None:
     assert client_pull.seconds < 2.5
 
 
-def test_the_only_holder_is_killed_in_another_zone(run: Run) -> None:
+def test_a_client_leaves_a_dead_far_holder_for_the_registry(run: Run) -> None:
     """A client stops naming a dead holder to the coordinator, and gets the rest of the layer from the registry.
 
     The holder crashes halfway through the layer. As long as the client names it, the coordinator sends the client back
@@ -82,7 +82,7 @@ def test_the_only_holder_is_killed_in_another_zone(run: Run) -> None:
     """
     holder, client = range(2)
     scenario = pull_from_holders(
-        holders=[host_without_deadline(sends=10 * MB, options={"zone": "a"})],
+        holders=[host_without_deadline(send_speed=10 * MB, options={"zone": "a"})],
         clients=[host_without_deadline(options={"zone": "b"})],
         layers=[20 * MB],
         faults=[Fault(Mishap.CRASH, at_s=CLIENTS_START_S + 1, for_s=60, host=holder)],

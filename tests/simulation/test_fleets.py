@@ -6,11 +6,12 @@ registry, unless a *holder* has it already. Each other node is a *child* that co
 than one download, so its nodes can look late. If they all left for the registry, they would overload it. So only one,
 the *canary*, tries it, and the others follow if it does clearly better there.
 
-A `Fleet` describes the nodes and the image, with speeds in bytes per second; `uplink` is the registry's. `first` lists
-the nodes that begin first, and with `is_held`, node 0 has the image already. In the resulting `Rollout`, `copies` says
-how often the registry has sent the image, and `crossed` how often it has passed between zones. `last_s` is the longest
-pull, `last_fast_s` the longest on a node with full speed and no fault, and `alone_s` the time of a single download, for
-comparison. A scenario always gives the same run, so a limit can be close to the "measured" figure.
+A `Fleet` describes the nodes and the image, with speeds in bytes per second; `uplink` is the registry's.
+`first_to_start` lists the nodes that begin first, and with `has_holder`, node 0 has the image already. In the resulting
+`Rollout`, `copies` says how often the registry has sent the image, and `zone_crossings` how often it has passed between
+zones. `last_s` is the longest pull, `last_fast_s` the longest on a node with full speed and no fault, and
+`single_download_s` the time of a single download, for comparison. A scenario always gives the same run, so a limit can
+be close to the "measured" figure.
 """
 
 from collections.abc import Callable
@@ -25,13 +26,13 @@ from tests.simulation.outcomes import has_logged
 
 RunFleet = Callable[[Fleet], list[Rollout]]
 
-_SLOW_LINKS = Fleet(nodes=16, layers_mb=[16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB)
+_SLOW_LINKS = Fleet(nodes=16, layers_mb=[16, 8, 4], send_speed=5 * MB, receive_speed=5 * MB, uplink=5 * MB)
 #: A single download takes 4 s.
-_USUAL = Fleet(nodes=12, layers_mb=[50, 30, 20], sends=25 * MB, receives=25 * MB, uplink=25 * MB)
+_USUAL = Fleet(nodes=12, layers_mb=[50, 30, 20], send_speed=25 * MB, receive_speed=25 * MB, uplink=25 * MB)
 #: Node 15 receives four times as fast as the others. It has pulled earlier, so the mirrors expect its speed.
-_ONE_LARGER_NODE = replace(_USUAL, nodes=16, uplink=125 * MB, larger=4)
+_ONE_LARGER_NODE = replace(_USUAL, nodes=16, uplink=125 * MB, last_node_speedup=4)
 #: Nodes 5 and 15 have a third of the speed.
-_TWO_SLOW_NODES = replace(_USUAL, nodes=16, tenth=1 / 3)
+_TWO_SLOW_NODES = replace(_USUAL, nodes=16, slow_node_speed_share=1 / 3)
 
 
 @pytest.fixture
@@ -47,8 +48,8 @@ def run_fleet(simulator: Simulator) -> RunFleet:
     "fleet",
     [
         pytest.param(_SLOW_LINKS, id="slow links"),
-        pytest.param(replace(_ONE_LARGER_NODE, first=[0]), id="one larger machine"),
-        pytest.param(replace(_TWO_SLOW_NODES, first=[0]), id="each tenth node is slow"),
+        pytest.param(replace(_ONE_LARGER_NODE, first_to_start=[0]), id="one larger machine"),
+        pytest.param(replace(_TWO_SLOW_NODES, first_to_start=[0]), id="each tenth node is slow"),
     ],
 )
 def test_the_registry_sends_one_copy_although_the_tree_is_slower(run_fleet: RunFleet, fleet: Fleet) -> None:
@@ -56,43 +57,45 @@ def test_the_registry_sends_one_copy_although_the_tree_is_slower(run_fleet: RunF
     (rollout,) = run_fleet(fleet)
 
     assert rollout.copies < 1.15
-    assert rollout.last_fast_s < 3 * fleet.alone_s
+    assert rollout.last_fast_s < 3 * fleet.single_download_s
 
 
 def test_only_one_canary_leaves_a_root_that_is_faster_than_all(run_fleet: RunFleet) -> None:
     """The root is the larger node, so all others look late beside it. The registry is no faster for them."""
-    (rollout,) = run_fleet(replace(_ONE_LARGER_NODE, first=[15]))
+    (rollout,) = run_fleet(replace(_ONE_LARGER_NODE, first_to_start=[15]))
 
     assert rollout.copies < 2.1  # the root's copy, and at most one for the canary
-    assert rollout.last_s < 3 * rollout.alone_s
+    assert rollout.last_s < 3 * rollout.single_download_s
 
 
 def test_a_root_with_a_third_of_the_speed_is_not_replaced(run_fleet: RunFleet) -> None:
-    (rollout,) = run_fleet(replace(_TWO_SLOW_NODES, first=[5]))
+    (rollout,) = run_fleet(replace(_TWO_SLOW_NODES, first_to_start=[5]))
 
     assert rollout.copies < 1.15
-    roots_download_s = rollout.alone_s / _TWO_SLOW_NODES.tenth
+    roots_download_s = rollout.single_download_s / _TWO_SLOW_NODES.slow_node_speed_share
     assert rollout.last_s < 1.5 * roots_download_s
 
 
-def test_one_holder_on_slow_links(run_fleet: RunFleet) -> None:
+def test_nodes_wait_for_a_slow_tree_below_one_holder(run_fleet: RunFleet) -> None:
     """The tree below the holder needs seconds to grow. The waiting nodes must not go to the registry meanwhile.
 
     They also leave the holder's link to its first children.
     """
-    fleet = Fleet(nodes=16, layers_mb=[16, 8, 4], sends=5 * MB, receives=5 * MB, uplink=5 * MB, is_held=True)
+    fleet = Fleet(
+        nodes=16, layers_mb=[16, 8, 4], send_speed=5 * MB, receive_speed=5 * MB, uplink=5 * MB, has_holder=True
+    )
 
     (rollout,) = run_fleet(fleet)
 
     assert rollout.copies == 0  # the registry sends nothing
-    # A single download (`alone_s`) takes 5.6 s. Measured: 12.0 s for the last node.
-    assert rollout.last_s < 3 * rollout.alone_s
+    # A single download takes 5.6 s. Measured: 12.0 s for the last node.
+    assert rollout.last_s < 3 * rollout.single_download_s
 
 
 def test_one_very_slow_node_hardly_delays_the_others(run_fleet: RunFleet) -> None:
-    (rollout,) = run_fleet(replace(_USUAL, layers_mb=[150], tenth=0.1))  # node 5 has a tenth of the speed
+    (rollout,) = run_fleet(replace(_USUAL, layers_mb=[150], slow_node_speed_share=0.1))  # node 5 is the slow one
 
-    assert rollout.last_fast_s < 3 * rollout.alone_s  # a child of the slow node would need ten downloads
+    assert rollout.last_fast_s < 3 * rollout.single_download_s  # a child of the slow node would need ten downloads
 
 
 # -- a chain repairs itself --
@@ -102,27 +105,29 @@ def test_one_very_slow_node_hardly_delays_the_others(run_fleet: RunFleet) -> Non
     ("nodes", "zones", "faults", "max_downloads"),
     [
         pytest.param(9, 1, [], 1.1, id="healthy"),  # Measured: 15.5 s.
-        pytest.param(5, 1, [Fault(Mishap.SLOW, at_s=2, for_s=4, host=2)], 1.5, id="slow for a moment"),  # 19.0 s.
+        pytest.param(5, 1, [Fault(Mishap.SLOW_LINK, at_s=2, for_s=4, host=2)], 1.5, id="slow for a moment"),  # 19.0 s.
         pytest.param(9, 3, [], 1.5, id="three zones"),  # 20.2 s.
     ],
 )
-def test_a_chain(run_fleet: RunFleet, nodes: int, zones: int, faults: list[Fault], max_downloads: float) -> None:
+def test_a_large_layer_passes_through_a_chain_without_lasting_forks(
+    run_fleet: RunFleet, nodes: int, zones: int, faults: list[Fault], max_downloads: float
+) -> None:
     """A large layer passes through a chain, and no node keeps two children for long."""
     fleet = Fleet(
         nodes=nodes,
         zones=zones,
         layers_mb=[150],
-        sends=10 * MB,
-        receives=10 * MB,
+        send_speed=10 * MB,
+        receive_speed=10 * MB,
         uplink=20 * MB,
-        first=[0, 1, 2],
+        first_to_start=[0, 1, 2],
         faults=faults,
     )
 
     (rollout,) = run_fleet(fleet)
 
-    # A single download (`alone_s`) takes 15 s, and a node with two children would need the time of two.
-    assert rollout.last_fast_s < max_downloads * rollout.alone_s
+    # A single download takes 15 s, and a node with two children would need the time of two.
+    assert rollout.last_fast_s < max_downloads * rollout.single_download_s
 
 
 @pytest.mark.parametrize("seed", range(3))  # the seed decides which node is the coordinator
@@ -132,10 +137,10 @@ def test_a_chain_closes_the_gap_of_a_dead_node(simulator: Simulator, seed: int) 
     fleet = Fleet(
         nodes=9,
         layers_mb=[150],
-        sends=10 * MB,
-        receives=10 * MB,
+        send_speed=10 * MB,
+        receive_speed=10 * MB,
         uplink=20 * MB,
-        first=[0, 1, 2],
+        first_to_start=[0, 1, 2],
         faults=[power_loss],
         seed=seed,
     )
@@ -146,51 +151,65 @@ def test_a_chain_closes_the_gap_of_a_dead_node(simulator: Simulator, seed: int) 
     assert rollout.copies < 1.01
     was_coordinator = has_logged(outcome, "coordinator does not respond, asking the next peer=n2-")
     max_downloads = 2 if was_coordinator else 1.35
-    assert rollout.last_fast_s < max_downloads * rollout.alone_s
+    assert rollout.last_fast_s < max_downloads * rollout.single_download_s
 
 
-def test_a_slow_sender_in_a_chain(simulator: Simulator) -> None:
+def test_a_slow_sender_moves_to_the_end_of_the_chain(simulator: Simulator) -> None:
     """A node that keeps up, but sends at a third of the speed, moves to the end after its second slow child."""
     slow_sender = 2
-    fleet = Fleet(nodes=6, layers_mb=[150], sends=10 * MB, receives=10 * MB, uplink=20 * MB, first=[0, 1, slow_sender])
+    fleet = Fleet(
+        nodes=6,
+        layers_mb=[150],
+        send_speed=10 * MB,
+        receive_speed=10 * MB,
+        uplink=20 * MB,
+        first_to_start=[0, 1, slow_sender],
+    )
     scenario = fleet.scenario()
     hosts = list(scenario.hosts)
-    hosts[slow_sender] = replace(hosts[slow_sender], link=fleet.sends / 3)
+    hosts[slow_sender] = replace(hosts[slow_sender], link=fleet.send_speed / 3)
 
     (rollout,) = fleet.measured(simulator.run(replace(scenario, hosts=hosts)))
 
     assert rollout.copies < 1.01
-    # A single download (`alone_s`) takes 15 s, and a copy from the slow sender would take 45 s. Measured: 22.4 s.
-    assert rollout.last_s < 1.8 * rollout.alone_s
+    # A single download takes 15 s, and a copy from the slow sender would take 45 s. Measured: 22.4 s.
+    assert rollout.last_s < 1.8 * rollout.single_download_s
 
 
 # -- a layer enters each zone once --
 
 
-@pytest.mark.parametrize("is_held", [False, True], ids=["new", "held"])
-def test_zones(run_fleet: RunFleet, is_held: bool) -> None:
+@pytest.mark.parametrize("has_holder", [False, True], ids=["new", "held"])
+def test_each_layer_enters_each_other_zone_once(run_fleet: RunFleet, has_holder: bool) -> None:
     """Each layer enters each other zone once, whether it comes from the registry or from a holder."""
     fleet = Fleet(
-        nodes=12, zones=3, layers_mb=[50, 30, 20], sends=25 * MB, receives=25 * MB, uplink=25 * MB, is_held=is_held
+        nodes=12,
+        zones=3,
+        layers_mb=[50, 30, 20],
+        send_speed=25 * MB,
+        receive_speed=25 * MB,
+        uplink=25 * MB,
+        has_holder=has_holder,
     )
 
     (rollout,) = run_fleet(fleet)
 
     # Both figures count copies of the image: two cross a border, and at most one comes from the registry.
-    assert 1.99 < rollout.crossed < 2.1
-    assert rollout.copies < (0.01 if is_held else 1.01)
+    assert 1.99 < rollout.zone_crossings < 2.1
+    assert rollout.copies < (0.01 if has_holder else 1.01)
 
 
-@pytest.mark.parametrize("mishap", [Mishap.CRASH, Mishap.SLOW], ids=["dies", "is slow"])
+@pytest.mark.parametrize("mishap", [Mishap.CRASH, Mishap.SLOW_LINK], ids=["dies", "is slow"])
 def test_one_node_takes_over_from_a_zone_gate_that_fails(run_fleet: RunFleet, mishap: Mishap) -> None:
     root, gate = range(2)
     fault = Fault(mishap, at_s=2, for_s=60, host=gate)
 
-    (rollout,) = run_fleet(replace(_USUAL, layers_mb=[150], zones=3, first=[root, gate], faults=[fault]))
+    (rollout,) = run_fleet(replace(_USUAL, layers_mb=[150], zones=3, first_to_start=[root, gate], faults=[fault]))
 
-    assert rollout.crossed < 2.5  # one copy for each of the two other zones, and a part for the change of the gate
+    # One copy for each of the two other zones, and a part for the change of the gate.
+    assert rollout.zone_crossings < 2.5
     assert rollout.copies < 2  # besides the root, only the old gate needs the registry
-    assert rollout.last_fast_s < 3 * rollout.alone_s
+    assert rollout.last_fast_s < 3 * rollout.single_download_s
 
 
 # -- the registry's speed decides whether nodes leave --
@@ -198,7 +217,9 @@ def test_one_node_takes_over_from_a_zone_gate_that_fails(run_fleet: RunFleet, mi
 
 def test_one_rollout_teaches_the_mirrors_a_slower_registry_speed(run_fleet: RunFleet) -> None:
     """The registry drops to a third of its speed. By the old speed, each node would look late, and leave for it."""
-    fleet = replace(_USUAL, nodes=4, sends=125 * MB, receives=125 * MB, registry_share=1 / 3, rollouts=2)
+    fleet = replace(
+        _USUAL, nodes=4, send_speed=125 * MB, receive_speed=125 * MB, registry_speed_share=1 / 3, rollouts=2
+    )
 
     _first_rollout, second_rollout = run_fleet(fleet)
 
@@ -206,11 +227,11 @@ def test_one_rollout_teaches_the_mirrors_a_slower_registry_speed(run_fleet: RunF
 
 
 def test_all_nodes_leave_a_slow_holder_for_a_fast_registry(run_fleet: RunFleet) -> None:
-    holder_is_slow = Fault(Mishap.SLOW, at_s=-1, for_s=60, host=0)  # from a second before the rollout
+    holder_is_slow = Fault(Mishap.SLOW_LINK, at_s=-1, for_s=60, host=0)  # from a second before the rollout
     unlimited = 1e6 * MB
 
-    (rollout,) = run_fleet(replace(_USUAL, uplink=unlimited, is_held=True, faults=[holder_is_slow]))
+    (rollout,) = run_fleet(replace(_USUAL, uplink=unlimited, has_holder=True, faults=[holder_is_slow]))
 
     # A pull may take twice its time without mirrors plus 10 s, and a large rollout somewhat more: 2.6 times for 12
     # nodes. The holder alone would need over 40 s.
-    assert rollout.last_s < 2.6 * rollout.alone_s + 10
+    assert rollout.last_s < 2.6 * rollout.single_download_s + 10

@@ -23,7 +23,7 @@ from tests.simulation.rule_scenarios import one_after_another, rollout, rollout_
 # -- a chain or a tree: the coordinator chooses the shape that finishes first --
 
 
-def test_a_short_chain(run: Run) -> None:
+def test_five_hosts_form_a_chain_whose_hops_begin_at_once(run: Run) -> None:
     """Five hosts pass even layers of moderate size through a chain, and each hop begins at once.
 
     Their links are only as fast as the registry, so a parent with two children would halve the speed of both.
@@ -41,7 +41,7 @@ def test_a_short_chain(run: Run) -> None:
     assert slowest_pull_s < 6.4
 
 
-def test_quick_hops(run: Run) -> None:
+def test_a_waiting_host_learns_of_its_parent_without_polling(run: Run) -> None:
     """The coordinator tells a waiting host of its parent as soon as that parent has bytes.
 
     Five hosts wait for the root's layer. If they had to poll the coordinator, each hop would add a polling interval.
@@ -54,7 +54,7 @@ def test_quick_hops(run: Run) -> None:
     assert slowest_pull_s < 0.6
 
 
-def test_a_root_with_a_thin_link(run: Run) -> None:
+def test_even_in_a_tree_the_root_gets_one_child(run: Run) -> None:
     """Even in a tree, the root gets only one child.
 
     Ten hosts are enough for a tree. All bytes pass through the root, whose link is far slower than the others. A second
@@ -81,7 +81,7 @@ def test_a_small_layer_takes_one_hop(run: Run) -> None:
         layers_mb=[0.1],
         starts_s=[0] + [0.05] * 9,
         uplink=10 * MB,
-        stream=0.1 * MB,  # the speed of one connection to the registry: all are waiting when the download ends
+        connection_speed=0.1 * MB,  # so slow that all are waiting when the download ends
     )
 
     slowest_pull_s = max(run(scenario).seconds)
@@ -93,7 +93,7 @@ def test_a_small_layer_takes_one_hop(run: Run) -> None:
 # -- a stuck host: the hosts behind it get another parent --
 
 
-def test_a_stuck_chain(run: Run) -> None:
+def test_a_stuck_chain_forks_after_a_few_seconds(run: Run) -> None:
     """A chain forks after a few seconds if the host at its end has nothing to pass on.
 
     The root's child is so slow that its first piece takes 14 s. A third host, which would normally line up behind that
@@ -108,7 +108,7 @@ def test_a_stuck_chain(run: Run) -> None:
         ],
         layers_mb=[13],
         starts_s=[0, 0.2, 2],
-        faults=[Fault(Mishap.SLOW, at_s=0, for_s=14, host=chain_end)],  # leaves it a tenth of its speed
+        faults=[Fault(Mishap.SLOW_LINK, at_s=0, for_s=14, host=chain_end)],  # leaves it a tenth of its speed
         uplink=1 * MB,
     )
 
@@ -118,7 +118,7 @@ def test_a_stuck_chain(run: Run) -> None:
     assert late_pull.seconds < 19
 
 
-def test_a_stuck_tree(run: Run) -> None:
+def test_the_root_of_a_stuck_tree_accepts_a_second_child(run: Run) -> None:
     """In a tree, the root accepts a second child after 0.4 s if its first child has nothing to pass on.
 
     The layer is too small for a chain, and the first child needs 5 s for its first piece.
@@ -142,7 +142,7 @@ def test_a_stuck_tree(run: Run) -> None:
 # link is full, and may then refuse a new child.
 
 
-def test_many_held_layers(run: Run) -> None:
+def test_a_busy_host_accepts_a_growing_layers_first_child(run: Run) -> None:
     """A busy host must accept the first child for a layer that it is still receiving.
 
     Seven hosts copy twelve layers, so all links are full, and each chain would break off at a busy host. That host may
@@ -169,7 +169,7 @@ def test_a_busy_parent_is_left_alone(run: Run) -> None:
     assert count_requests(outcome) < 500
 
 
-def test_a_tree_grows_slowly(run: Run) -> None:
+def test_a_slowly_growing_tree_forces_no_busy_parent(run: Run) -> None:
     """A long wait forces no child on a busy parent, as long as other hosts keep getting their first bytes.
 
     A host that has waited for seconds normally takes the tree for stuck, and gets a busy parent. But on these links

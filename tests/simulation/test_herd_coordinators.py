@@ -43,7 +43,7 @@ def count_coordinated_layers(outcome: Outcome, host: int) -> int:
 
 
 @pytest.mark.parametrize("seed", [7, 8])  # with these, the root is also the coordinator of the manifest
-def test_a_forgotten_root(run: Run, seed: int) -> None:
+def test_a_host_finds_the_download_of_a_forgotten_root(run: Run, seed: int) -> None:
     """A host finds a running download, although no mirror remembers the image's root.
 
     Only the root's own mirror knew the root, and it crashes. Its containerd goes on with the download, which takes 4 s.
@@ -67,7 +67,7 @@ def test_a_forgotten_root(run: Run, seed: int) -> None:
     assert outcome.copies < 1.01
 
 
-def test_the_root_has_the_base(run: Run) -> None:
+def test_the_root_is_offered_for_layers_it_already_had(run: Run) -> None:
     """A coordinator offers the root as the source of layers that the root had before its pull.
 
     The root has the base of "b" from an earlier image, so it never reports a download of those layers. A mirror
@@ -95,7 +95,7 @@ def test_the_root_has_the_base(run: Run) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_new_member(run: Run, seed: int) -> None:
+def test_a_host_shares_a_download_right_after_joining(run: Run, seed: int) -> None:
     """A new host shares a download, although it asks before the gossip has told all coordinators of it.
 
     Three hosts are pulling an image when the fourth one's mirror starts, and 20 ms later that host pulls too. A
@@ -124,7 +124,7 @@ def test_a_new_member(run: Run, seed: int) -> None:
 # -- coordinators don't respond --
 
 
-def test_dead_coordinators(run: Run) -> None:
+def test_a_pull_hardly_waits_for_dead_coordinators(run: Run) -> None:
     """A pull hardly waits for coordinators whose machines have vanished since the last pull.
 
     The earlier pull has left connections to both other hosts. A request on such a connection would fail only after the
@@ -136,7 +136,7 @@ def test_dead_coordinators(run: Run) -> None:
         # With six layers, the other hosts are very likely to coordinate some of them.
         images=[Image("earlier", layers=[2 * MB] * 6), Image("app", layers=[2 * MB] * 6)],
         pulls=[Pull(host=survivor, image="earlier"), Pull(host=survivor, image="app", at_s=2.5)],
-        faults=[Fault(Mishap.CUT, at_s=2.4, for_s=20, host=number) for number in vanished],
+        faults=[Fault(Mishap.NO_NETWORK, at_s=2.4, for_s=20, host=number) for number in vanished],
         uplink=125 * MB,
     )
 
@@ -146,7 +146,7 @@ def test_dead_coordinators(run: Run) -> None:
     assert later_pull.seconds < 2
 
 
-def test_an_isolated_host(run: Run) -> None:
+def test_a_host_stops_asking_after_three_silent_coordinators(run: Run) -> None:
     """A host that has reached none of three coordinators stops asking, and downloads the image itself.
 
     All 15 other mirrors freeze. The gossip does not notice, so each still looks like a possible coordinator, and each
@@ -154,7 +154,7 @@ def test_an_isolated_host(run: Run) -> None:
     """
     *frozen, isolated = range(16)
     scenario = FleetScenario(  # unlike in a `Scenario`, the gossip notices no faults
-        hosts=[Host(receives=125 * MB, options=NO_DEADLINE)] * 16,
+        hosts=[Host(receive_speed=125 * MB, options=NO_DEADLINE)] * 16,
         images=[Image("app", layers=[2 * MB] * 3)],
         pulls=[Pull(host=isolated, image="app", at_s=1)],
         faults=[Fault(Mishap.FREEZE, at_s=0.9, for_s=60, host=number) for number in frozen],

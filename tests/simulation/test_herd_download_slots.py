@@ -8,27 +8,28 @@ the mirror. So a host whose three slots wait for a slow image can't begin anothe
 which others wait. Its mirror can *free* a slot: it ends a waiting request with an empty response, and containerd asks
 again later. That works only a few times, and then the layer comes from the registry.
 
-`stream` is the speed of one connection to the registry, with which these tests make an image slow. `NO_DEADLINE` keeps
-a slow pull from leaving for the registry, which would hide a broken rule. `run` asserts that no pull has failed. A
-scenario always gives the same run, with the "measured" figure. To find a test's rule, search `app/` for its name.
+`connection_speed` is the speed of one connection to the registry, with which these tests make an image slow.
+`NO_DEADLINE` keeps a slow pull from leaving for the registry, which would hide a broken rule. `run` asserts that no
+pull has failed. A scenario always gives the same run, with the "measured" figure. To find a test's rule, search `app/`
+for its name.
 """
 
 import pytest
 
 from lab.simulation.pulls import Run
-from lab.simulation.pulls.scenario import MB, NO_DEADLINE, OLD, Fault, Host, Image, Mishap, Pull, Scenario
+from lab.simulation.pulls.scenario import MB, NO_DEADLINE, OLD_CONTAINERD, Fault, Host, Image, Mishap, Pull, Scenario
 from tests.simulation.outcomes import pull_of
 from tests.simulation.rule_scenarios import host_without_deadline
 
 _HOST = Host(options=NO_DEADLINE)
 #: It requests the layers in the manifest's order.
-_HOST_WITH_CONTAINERD_1 = Host(containerd=OLD, options=NO_DEADLINE)
+_HOST_WITH_CONTAINERD_1 = Host(containerd=OLD_CONTAINERD, options=NO_DEADLINE)
 
 
 # -- waiting requests free their slots if the host has something to download itself --
 
 
-def test_a_root_needs_a_slot(run: Run) -> None:
+def test_a_root_frees_a_slot_for_its_own_image(run: Run) -> None:
     """A host frees a slot for an image of which it is the root.
 
     The host begins to pull "slow", whose three layers wait for the other host. Just after that, it becomes the root of
@@ -43,7 +44,7 @@ def test_a_root_needs_a_slot(run: Run) -> None:
             Pull(host=root_of_app, image="app", at_s=0.11),
             Pull(host=root_of_app, image="slow", at_s=0.1),
         ],
-        stream=0.2 * MB,
+        connection_speed=0.2 * MB,
     )
 
     app_pull = pull_of(run(scenario), host=root_of_app, image="app")
@@ -52,7 +53,7 @@ def test_a_root_needs_a_slot(run: Run) -> None:
     assert app_pull.seconds < 2
 
 
-def test_a_download_needs_a_slot(run: Run) -> None:
+def test_a_layer_that_nobody_else_downloads_gets_a_slot(run: Run) -> None:
     """A host frees a slot for the one layer of its image that no other host downloads.
 
     Both images have the same three base layers, which the root of "a" is already downloading. They take all slots of
@@ -64,7 +65,7 @@ def test_a_download_needs_a_slot(run: Run) -> None:
         hosts=[_HOST_WITH_CONTAINERD_1, _HOST],
         images=[Image("a", base=base, layers=[]), Image("b", base=base, layers=[1 * MB])],
         pulls=[Pull(host=root_of_a, image="a"), Pull(host=root_of_b, image="b", at_s=0.2)],
-        stream=0.2 * MB,
+        connection_speed=0.2 * MB,
     )
 
     pull_of_b = pull_of(run(scenario), host=root_of_b, image="b")
@@ -82,14 +83,14 @@ def test_waiting_layers_free_their_slots(run: Run, chunks: bool) -> None:
     """
     root_of_a, root_of_b = range(2)
     scenario = Scenario(
-        hosts=[host_without_deadline(), host_without_deadline(chunks=chunks)],
+        hosts=[host_without_deadline(), host_without_deadline(downloads_in_chunks=chunks)],
         images=[Image("a", layers=[5 * MB] * 3), Image("b", layers=[20 * MB], has_index=True)],
         pulls=[
             Pull(host=root_of_a, image="a"),
             Pull(host=root_of_b, image="a", at_s=0.24),
             Pull(host=root_of_b, image="b", at_s=0.2),
         ],
-        faults=[Fault(Mishap.BLOCK, at_s=0.07, for_s=14, host=root_of_a)],
+        faults=[Fault(Mishap.NO_REGISTRY, at_s=0.07, for_s=14, host=root_of_a)],
         uplink=25 * MB,  # the registry's speed
     )
 
@@ -99,7 +100,7 @@ def test_waiting_layers_free_their_slots(run: Run, chunks: bool) -> None:
     assert pull_of_b.seconds < 2
 
 
-def test_one_slot_is_enough(run: Run) -> None:
+def test_waiting_layers_keep_their_slots_if_one_is_left(run: Run) -> None:
     """Waiting requests keep their slots as long as one slot is left for the host's own download.
 
     The two layers of "slow" wait for the other host, and "app" can use the third slot. Freeing more slots would gain
@@ -114,7 +115,7 @@ def test_one_slot_is_enough(run: Run) -> None:
             Pull(host=root_of_app, image="app", at_s=0.1),
             Pull(host=root_of_app, image="slow", at_s=0.5),
         ],
-        stream=0.1 * MB,  # containerd writes 1 MiB at a time, so there is nothing to copy for 10 s
+        connection_speed=0.1 * MB,  # containerd writes 1 MiB at a time, so there is nothing to copy for 10 s
     )
 
     outcome = run(scenario)
@@ -134,7 +135,9 @@ def test_one_slot_is_enough(run: Run) -> None:
         pytest.param(0.005, 80, 70, id="layer"),
     ],
 )
-def test_an_occupied_root(run: Run, root_start_s: float, occupied_s: int, max_s: float) -> None:
+def test_a_child_stops_waiting_for_a_root_without_slots(
+    run: Run, root_start_s: float, occupied_s: int, max_s: float
+) -> None:
     """A host stops waiting for a root that gets no slot, and downloads the image itself.
 
     The root's three slots download "large" for `occupied_s`, so its pull of the tiny "app" stands still. Its *child*,
@@ -150,7 +153,7 @@ def test_an_occupied_root(run: Run, root_start_s: float, occupied_s: int, max_s:
             Pull(host=root, image="app", at_s=root_start_s),
             Pull(host=child, image="app", at_s=1),
         ],
-        stream=stream,
+        connection_speed=stream,
     )
 
     child_pull = pull_of(run(scenario), host=child)

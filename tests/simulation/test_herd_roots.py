@@ -5,10 +5,10 @@ becomes the *root*, and downloads it from the registry. The others, its *childre
 these grow. If they give up too early, the registry sends the image several times. If they give up too late, one broken
 root holds up the whole rollout.
 
-The root is always host 0. A `link` has 125 MB/s by default, `uplink` is the registry's speed, and `stream` that of one
-connection to it. `NO_DEADLINE` keeps a slow pull from leaving for the registry, which would hide a broken rule.
-`run` asserts that no attempt of a pull has failed. A scenario always gives the same run, so a limit can be close to the
-"measured" figure. To find a test's rule, search `app/` for the test's name.
+The root is always host 0. A `link` has 125 MB/s by default, `uplink` is the registry's speed, and `connection_speed`
+that of one connection to it. `NO_DEADLINE` keeps a slow pull from leaving for the registry, which would hide a broken
+rule. `run` asserts that no attempt of a pull has failed. A scenario always gives the same run, so a limit can be close
+to the "measured" figure. To find a test's rule, search `app/` for the test's name.
 """
 
 from dataclasses import replace
@@ -19,9 +19,9 @@ from lab.simulation.pulls import Run
 from lab.simulation.pulls.registry import build
 from lab.simulation.pulls.scenario import (
     MB,
-    NEW,
+    NEW_CONTAINERD,
     NO_DEADLINE,
-    OLD,
+    OLD_CONTAINERD,
     STALLS_BODY,
     Fault,
     Host,
@@ -33,7 +33,7 @@ from tests.simulation.outcomes import count_requests, pull_of
 from tests.simulation.rule_scenarios import one_after_another, rollout
 
 #: containerd 1 requests the layers in the manifest's order, and containerd 2 in a random order.
-_CONTAINERD_1, _CONTAINERD_2 = OLD, NEW
+_CONTAINERD_1, _CONTAINERD_2 = OLD_CONTAINERD, NEW_CONTAINERD
 #: A `RegistryFault` hits the first matching request, and then each `every`th. No test here makes 1000.
 _ONLY_THE_FIRST_REQUEST = 1000
 #: As the status of a `RegistryFault`.
@@ -48,7 +48,7 @@ def first_layer_digest(scenario: Scenario) -> str:
 # -- the children wait for a healthy root --
 
 
-def test_one_root_for_all_layers(run: Run) -> None:
+def test_one_root_downloads_all_layers_of_an_image(run: Run) -> None:
     """The root downloads all layers of its image, even those that another host requests first.
 
     The slow host requests the layers in another order than the root. If it downloaded those that it asks for first,
@@ -64,7 +64,7 @@ def test_one_root_for_all_layers(run: Run) -> None:
     assert root_pull.seconds < 3
 
 
-def test_a_new_manifest(run: Run) -> None:
+def test_children_are_sent_only_once_the_root_serves_the_manifest(run: Run) -> None:
     """The children are sent to the root only when it can serve the manifest.
 
     containerd stores a manifest a moment before it records the repository, and until then the mirror refuses to serve
@@ -80,7 +80,7 @@ def test_a_new_manifest(run: Run) -> None:
     assert count_requests(outcome) < 27
 
 
-def test_small_layers_on_a_thin_uplink(run: Run) -> None:
+def test_children_wait_for_a_root_whose_small_layers_appear_late(run: Run) -> None:
     """The children go on waiting for a healthy root whose files show no byte for 10 s.
 
     containerd writes 1 MiB at a time, so each of these layers appears only when it is complete. The three take 10 s
@@ -109,7 +109,9 @@ def test_a_child_waits_for_an_unreachable_root_only_once(run: Run) -> None:
     """
     root = Host(containerd=_CONTAINERD_1, has_firewall=True, options=NO_DEADLINE)
     child = Host(containerd=_CONTAINERD_1, options=NO_DEADLINE)
-    scenario = rollout(hosts=[root, child], layers_mb=[5] * 6, starts_s=[0, 0.05], uplink=10 * MB, stream=1 * MB)
+    scenario = rollout(
+        hosts=[root, child], layers_mb=[5] * 6, starts_s=[0, 0.05], uplink=10 * MB, connection_speed=1 * MB
+    )
 
     _root_pull, child_pull = run(scenario).pulls
 
@@ -128,9 +130,9 @@ def test_a_vanished_root_is_replaced_at_once(run: Run) -> None:
         hosts=[Host(containerd=_CONTAINERD_1, options=NO_DEADLINE)] * 2,
         layers_mb=[5] * 6,
         starts_s=[0, 0.05],
-        faults=[Fault(Mishap.CUT, at_s=2, for_s=40, host=root)],
+        faults=[Fault(Mishap.NO_NETWORK, at_s=2, for_s=40, host=root)],
         uplink=10 * MB,
-        stream=1 * MB,
+        connection_speed=1 * MB,
     )
 
     child_pull = pull_of(run(scenario), host=child)
@@ -142,7 +144,7 @@ def test_a_vanished_root_is_replaced_at_once(run: Run) -> None:
 # -- a child takes over a download that hangs at the root --
 
 
-def test_a_config_hangs(run_allowing_failures: Run) -> None:
+def test_a_child_waits_only_briefly_for_a_hanging_config(run_allowing_failures: Run) -> None:
     """A child waits only 5 s for a root that gets no response for the image's config.
 
     A layer gets 15 s, since it may share a thin uplink with others. But the config is tiny, and comes before them.
@@ -163,7 +165,7 @@ def test_a_config_hangs(run_allowing_failures: Run) -> None:
     assert child_pull.seconds < 8
 
 
-def test_one_download_stalls(run: Run) -> None:
+def test_a_child_takes_over_the_roots_stalled_layer(run: Run) -> None:
     """A child takes over a layer that has stood still at the root for 60 s.
 
     The registry holds back the end of the root's small layer. The root as a whole still looks healthy, because its
@@ -174,7 +176,7 @@ def test_one_download_stalls(run: Run) -> None:
         layers_mb=[2, 30],
         starts_s=one_after_another(hosts=2),
         uplink=10 * MB,
-        stream=0.3 * MB,
+        connection_speed=0.3 * MB,
     )
     small_layer_stalls = RegistryFault(
         status=STALLS_BODY, at_s=0, for_s=130, path=first_layer_digest(scenario), every=_ONLY_THE_FIRST_REQUEST
@@ -189,7 +191,7 @@ def test_one_download_stalls(run: Run) -> None:
 # -- the registry fails for all hosts, and the kubelet repeats each pull 10 s after its failure --
 
 
-def test_all_are_refused(run_allowing_failures: Run) -> None:
+def test_after_two_refused_roots_all_hosts_try_the_registry(run_allowing_failures: Run) -> None:
     """After the registry has refused two roots, all waiting hosts try it at once.
 
     The registry refuses all seven hosts for 9 s, as with a rate limit. If they became the root one after another, each
@@ -199,7 +201,7 @@ def test_all_are_refused(run_allowing_failures: Run) -> None:
         hosts=[Host(options=NO_DEADLINE)] * 7,
         layers_mb=[2],
         starts_s=[0] + [0.05] * 6,
-        faults=[Fault(Mishap.REFUSE, at_s=0, for_s=9, host=number) for number in range(7)],
+        faults=[Fault(Mishap.REGISTRY_REFUSES, at_s=0, for_s=9, host=number) for number in range(7)],
         uplink=10 * MB,
     )
 
@@ -210,7 +212,7 @@ def test_all_are_refused(run_allowing_failures: Run) -> None:
 
 
 @pytest.mark.parametrize("containerd", [_CONTAINERD_1, _CONTAINERD_2])
-def test_the_retry_of_a_failed_rollout(run_allowing_failures: Run, containerd: str) -> None:
+def test_the_retries_of_a_failed_rollout_share_one_download(run_allowing_failures: Run, containerd: str) -> None:
     """Hosts that have all failed at the registry share one download again when they retry.
 
     The layer fails for 9 s, so all four hosts try the registry themselves, as in the test above. Their retries begin

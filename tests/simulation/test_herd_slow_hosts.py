@@ -7,8 +7,9 @@ mirrors, the *coordinator*, compares the hosts' speeds, and gives the children o
 
 A mirror also has a *deadline*, at which it sends a late pull to the registry. That would hide a broken rule, so many
 tests turn it off with `NO_DEADLINE`. A `link` has 125 MB/s by default, `uplink` is the registry's speed, and
-`Mishap.SLOW` leaves a link a tenth of its speed. `run` asserts that no pull has failed. A scenario always gives the
-same run, so a limit can be close to the "measured" figure. To find a test's rule, search `app/` for the test's name.
+`Mishap.SLOW_LINK` leaves a link a tenth of its speed. `run` asserts that no pull has failed. A scenario always gives
+the same run, so a limit can be close to the "measured" figure. To find a test's rule, search `app/` for the test's
+name.
 """
 
 from statistics import median
@@ -23,7 +24,7 @@ from tests.simulation.rule_scenarios import one_after_another, rollout
 # -- a slow host loses its children --
 
 
-def test_a_busy_disk(run: Run) -> None:
+def test_a_child_leaves_a_parent_with_a_busy_disk(run: Run) -> None:
     """A child leaves a parent whose disk is slow, although the parent's link is fast.
 
     Three hosts form a chain. The middle one also pulls a large image, which takes much of its disk's speed. Its child
@@ -31,7 +32,7 @@ def test_a_busy_disk(run: Run) -> None:
     """
     root, middle, child = range(3)
     scenario = Scenario(
-        hosts=[Host(disk=10 * MB, cached=1 * MB)] * 3,  # the page cache takes only 1 MB ahead of the disk
+        hosts=[Host(disk_speed=10 * MB, page_cache_bytes=1 * MB)] * 3,
         # containerd downloads three layers at once. If "other" had three, the middle host would never join the chain.
         images=[Image("app", layers=[80 * MB]), Image("other", layers=[120 * MB] * 2)],
         pulls=[
@@ -53,7 +54,7 @@ def test_a_busy_disk(run: Run) -> None:
 @pytest.mark.parametrize(
     "slow_link", [pytest.param(3.3 * MB, id="receives slowly"), pytest.param(5 * MB, id="can't feed two children")]
 )
-def test_a_slow_sibling(run: Run, slow_link: float) -> None:
+def test_a_host_loses_its_children_to_a_much_faster_sibling(run: Run, slow_link: float) -> None:
     """A host in a tree loses its children if they would do much better below its sibling.
 
     Eleven hosts form a tree. The slow one begins third, so it is near the top, and many later hosts are below it.
@@ -70,7 +71,7 @@ def test_a_slow_sibling(run: Run, slow_link: float) -> None:
     assert second_slowest_s < 14
 
 
-def test_a_slow_sender(run: Run) -> None:
+def test_a_host_that_sends_slowly_loses_its_children(run: Run) -> None:
     """A host loses its children if it receives fast enough, but passes the bytes on slowly.
 
     The root's only child keeps up with the root, so its own progress looks healthy. From the first second on it sends
@@ -78,12 +79,12 @@ def test_a_slow_sender(run: Run) -> None:
     """
     sender_number = 1
     usual = Host(link=40 * MB, options=NO_DEADLINE)
-    sender = Host(link=10 * MB, receives=200 * MB, options=NO_DEADLINE)
+    sender = Host(link=10 * MB, receive_speed=200 * MB, options=NO_DEADLINE)
     scenario = rollout(
         hosts=[usual, sender] + [usual] * 7,
         layers_mb=[36],
         starts_s=[0, 0.05] + [0.3] * 7,
-        faults=[Fault(Mishap.SLOW, at_s=1, for_s=20, host=sender_number)],
+        faults=[Fault(Mishap.SLOW_LINK, at_s=1, for_s=20, host=sender_number)],
         uplink=3 * MB,
     )
 
@@ -97,12 +98,12 @@ def test_a_slow_sender(run: Run) -> None:
 # -- a healthy host that only looks slow keeps its children, since reordering a chain costs time --
 
 
-def test_wavering_links(run: Run) -> None:
+def test_one_bad_measurement_does_not_reorder_a_chain(run: Run) -> None:
     """One bad measurement does not reorder a chain: a host must look slow twice in a row.
 
     All five links are equal, but each loses a random share of its speed, which changes about once a second.
     """
-    loses_up_to_60_percent = Host(link=10 * MB, wavers=0.6, options=NO_DEADLINE)
+    loses_up_to_60_percent = Host(link=10 * MB, max_speed_loss=0.6, options=NO_DEADLINE)
     scenario = rollout(
         hosts=[loses_up_to_60_percent] * 5,
         layers_mb=[120],
@@ -117,13 +118,13 @@ def test_wavering_links(run: Run) -> None:
     assert median_pull_s < 23
 
 
-def test_coarse_measurements(run: Run) -> None:
+def test_a_host_is_slow_only_when_several_mib_behind(run: Run) -> None:
     """A host does not count as slow unless it is several MiB behind its parent.
 
     containerd writes 1 MiB at a time, which takes these links a second or more. So one write more or less changes a
     measured speed greatly, and each of the four equal hosts looks slow now and then.
     """
-    loses_up_to_60_percent = Host(link=1 * MB, wavers=0.6, options=NO_DEADLINE)
+    loses_up_to_60_percent = Host(link=1 * MB, max_speed_loss=0.6, options=NO_DEADLINE)
     scenario = rollout(
         hosts=[loses_up_to_60_percent] * 4,
         layers_mb=[20],
@@ -144,7 +145,7 @@ def test_coarse_measurements(run: Run) -> None:
 # image "earlier".
 
 
-def test_a_root_is_replaced(run: Run) -> None:
+def test_one_child_takes_over_from_a_slow_root(run: Run) -> None:
     """If the root's link becomes slow, one child takes over the download for all.
 
     The root gets only 1 MB/s of the registry's 10 MB/s. If it stayed the root, its three children would reach their
@@ -159,7 +160,7 @@ def test_a_root_is_replaced(run: Run) -> None:
             Pull(host=root, image="app", at_s=5),
             *(Pull(host=child, image="app", at_s=5.1) for child in children),
         ],
-        faults=[Fault(Mishap.SLOW, at_s=4, for_s=25, host=root)],
+        faults=[Fault(Mishap.SLOW_LINK, at_s=4, for_s=25, host=root)],
         uplink=10 * MB,
     )
 
@@ -170,7 +171,7 @@ def test_a_root_is_replaced(run: Run) -> None:
     assert slowest_child_s < 22
 
 
-def test_each_root_would_be_slow(run: Run) -> None:
+def test_a_slow_registry_costs_only_one_change_of_root(run: Run) -> None:
     """If the registry itself has become slow, only the first root is replaced.
 
     The registry drops from 40 to 3 MB/s, so every root looks slow. If each were replaced in turn, four downloads would

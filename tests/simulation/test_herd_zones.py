@@ -30,7 +30,7 @@ def hosts_in_zones(*zones: str, link: float) -> list[Host]:
 # -- the gate's place in the chain --
 
 
-def test_a_gate_gives_way(run: Run) -> None:
+def test_a_gate_moves_behind_newcomers_of_the_roots_zone(run: Run) -> None:
     """When more hosts of the root's zone arrive, the gate of the other zone moves behind them.
 
     The gate begins second, and so is the root's child. The next host of zone a needs a parent in its own zone, which
@@ -49,7 +49,7 @@ def test_a_gate_gives_way(run: Run) -> None:
     assert slowest_pull_s < 19
 
 
-def test_a_gate_is_far_ahead(run: Run) -> None:
+def test_a_gate_stays_ahead_of_a_much_later_host(run: Run) -> None:
     """A gate does not move behind a host that has far fewer bytes.
 
     The second host of zone a begins 10 s late. Behind it, zone b would stand still until that host had caught up.
@@ -70,7 +70,7 @@ def test_a_gate_is_far_ahead(run: Run) -> None:
 # -- a slow gate is bypassed --
 
 
-def test_a_slow_gate(run: Run) -> None:
+def test_a_child_that_leaves_a_slow_gate_replaces_it(run: Run) -> None:
     """A child that leaves a slow gate becomes the zone's next gate.
 
     The gate's link drops to a tenth of its speed for 12 s. If the slow host kept its role, its child could not look for
@@ -81,7 +81,7 @@ def test_a_slow_gate(run: Run) -> None:
         hosts=hosts_in_zones("a", "b", "b", "b", link=10 * MB),
         layers_mb=[80],
         starts_s=one_after_another(hosts=4),
-        faults=[Fault(Mishap.SLOW, at_s=1, for_s=12, host=gate)],
+        faults=[Fault(Mishap.SLOW_LINK, at_s=1, for_s=12, host=gate)],
         uplink=10 * MB,
     )
 
@@ -91,7 +91,7 @@ def test_a_slow_gate(run: Run) -> None:
     assert second_slowest_s < 14
 
 
-def test_a_slow_gate_with_a_head_start(run: Run) -> None:
+def test_no_host_is_sent_back_to_a_slow_gate(run: Run) -> None:
     """A host that has just left a slow gate is not sent back to it.
 
     The gate has half the speed of the others, but began 3 s before the rest of its zone. So it still has more bytes
@@ -113,7 +113,7 @@ def test_a_slow_gate_with_a_head_start(run: Run) -> None:
 # containerd writes 1 MiB at a time, so a gate on a thin link has nothing to pass on for seconds.
 
 
-def test_a_stuck_zone(run: Run) -> None:
+def test_a_host_bypasses_a_gate_without_bytes(run: Run) -> None:
     """A host waits only 2 s for a gate that has no bytes, and then copies from the other zone itself.
 
     The gate needs 10 s for its first MiB, while its neighbour in zone b has a fast link.
@@ -131,7 +131,7 @@ def test_a_stuck_zone(run: Run) -> None:
     assert neighbours_pull.seconds < 5
 
 
-def test_a_slow_zone(run: Run) -> None:
+def test_on_slow_links_hosts_wait_longer_for_their_gate(run: Run) -> None:
     """If all links are slow, the hosts wait longer for their gate, so the layer enters their zone only once.
 
     Each host needs 3.5 s for its first MiB, the root too. With a fixed wait of 2 s, all three hosts of zone b would
@@ -144,7 +144,7 @@ def test_a_slow_zone(run: Run) -> None:
         uplink=10 * MB,
     )
 
-    bytes_between_zones = run(scenario).crossed_bytes
+    bytes_between_zones = run(scenario).cross_zone_bytes
 
     # One copy has 3 MB, and the hosts' messages to each other count too. Measured: 3.5 MB.
     assert bytes_between_zones < 4 * MB

@@ -7,10 +7,11 @@ plus 10 s (`promised_s`). For example, if the registry needs 6 s and the holder 
 But before it leaves, the mirror lets containerd *check* that the registry works. containerd downloads three layers at
 once, each in a download *slot*.
 
-A `Host` has a `link` of 125 MB/s by default, and `uplink` is the registry's speed. `Mishap.SLOW` leaves a link a tenth
-of its speed, and `CRAWL` a hundredth. `BLOCK` cuts a host off from the registry, and `CUT` from everything. `FREEZE`
-stops its mirror without closing connections. `OLD` and `NEW` are containerd 1.7 and 2.4. `run` asserts that no attempt
-has failed. A scenario always gives the same run, so a limit can be close to the "measured" figure.
+A `Host` has a `link` of 125 MB/s by default, and `uplink` is the registry's speed. `Mishap.SLOW_LINK` leaves a link a
+tenth of its speed, and `VERY_SLOW_LINK` a hundredth. `NO_REGISTRY` cuts a host off from the registry, and `NO_NETWORK`
+from everything. `FREEZE` stops its mirror without closing connections. `OLD_CONTAINERD` and `NEW_CONTAINERD` are
+containerd 1.7 and 2.4. `run` asserts that no attempt has failed. A scenario always gives the same run, so a limit can
+be close to the "measured" figure.
 """
 
 from collections.abc import Sequence
@@ -22,10 +23,10 @@ from lab.simulation.pulls import Run
 from lab.simulation.pulls.scenario import (
     BREAKS_BODIES,
     MB,
-    NEW,
+    NEW_CONTAINERD,
     NO_DEADLINE,
-    OLD,
-    ONE_SLOT,
+    OLD_CONTAINERD,
+    ONE_UPLOAD_SLOT,
     Fault,
     Host,
     Image,
@@ -62,10 +63,10 @@ def pull_from_holders(
 # -- a pull leaves a slow holder in time, if the registry works --
 
 
-@pytest.mark.parametrize("release", [OLD, NEW])
+@pytest.mark.parametrize("release", [OLD_CONTAINERD, NEW_CONTAINERD])
 def test_a_pull_without_a_registry_stays_with_a_slow_holder(run: Run, release: str) -> None:
-    holder_is_slow = Fault(Mishap.SLOW, at_s=START_S - 1, for_s=60, host=HOLDER)
-    client_loses_registry = Fault(Mishap.BLOCK, at_s=START_S - 9, for_s=90, host=CLIENT)
+    holder_is_slow = Fault(Mishap.SLOW_LINK, at_s=START_S - 1, for_s=60, host=HOLDER)
+    client_loses_registry = Fault(Mishap.NO_REGISTRY, at_s=START_S - 9, for_s=90, host=CLIENT)
     scenario = pull_from_holders(
         holders=[Host(link=25 * MB)], clients=[Host(containerd=release)], faults=[holder_is_slow, client_loses_registry]
     )
@@ -75,17 +76,17 @@ def test_a_pull_without_a_registry_stays_with_a_slow_holder(run: Run, release: s
     assert client_pull.seconds < 26  # the slow holder needs 24 s
 
 
-@pytest.mark.parametrize("release", [OLD, NEW])
+@pytest.mark.parametrize("release", [OLD_CONTAINERD, NEW_CONTAINERD])
 def test_a_pull_from_a_slow_holder_falls_back_in_time(run: Run, release: str) -> None:
     """The slow layers take all three download slots, so the check before the fallback must work without one."""
-    holder_is_slow = Fault(Mishap.SLOW, at_s=START_S - 1, for_s=60, host=HOLDER)
+    holder_is_slow = Fault(Mishap.SLOW_LINK, at_s=START_S - 1, for_s=60, host=HOLDER)
     scenario = pull_from_holders(
         holders=[Host(link=10 * MB)], clients=[Host(containerd=release)], faults=[holder_is_slow]
     )
 
     client_pull = pull_of(run(scenario), host=CLIENT)
 
-    assert client_pull.seconds < promised_s(without_s=6)  # the slow holder would need 60 s
+    assert client_pull.seconds < promised_s(without_mirrors_s=6)  # the slow holder would need 60 s
 
 
 def test_an_endless_pull_leaves_others_their_deadline(run: Run) -> None:
@@ -98,7 +99,7 @@ def test_an_endless_pull_leaves_others_their_deadline(run: Run) -> None:
             Pull(host=CLIENT, image="app", at_s=START_S),
             Pull(host=CLIENT, image="huge", at_s=START_S - 2),
         ],
-        faults=[Fault(Mishap.SLOW, at_s=START_S - 1, for_s=90, host=HOLDER)],
+        faults=[Fault(Mishap.SLOW_LINK, at_s=START_S - 1, for_s=90, host=HOLDER)],
         uplink=10 * MB,
     )
 
@@ -106,11 +107,11 @@ def test_an_endless_pull_leaves_others_their_deadline(run: Run) -> None:
 
     # At half of the uplink, "app" takes 12 s, for which 34 s are promised. The slow holder would need 60 s.
     # Measured: 30.6 s.
-    assert app_pull.seconds < promised_s(without_s=12)
+    assert app_pull.seconds < promised_s(without_mirrors_s=12)
 
 
 @pytest.mark.parametrize("by_tag", [False, True])
-def test_a_queued_pull(run: Run, by_tag: bool) -> None:
+def test_the_wait_for_a_slot_counts_towards_the_deadline(run: Run, by_tag: bool) -> None:
     """A pull gets its first download slot only when the pull before it leaves a slow holder. That wait counts."""
     scenario = Scenario(
         hosts=[Host(link=10 * MB), Host()],
@@ -121,7 +122,7 @@ def test_a_queued_pull(run: Run, by_tag: bool) -> None:
             Pull(host=CLIENT, image="first", at_s=START_S),
             Pull(host=CLIENT, image="queued", at_s=START_S + 0.5, by_tag=by_tag),
         ],
-        faults=[Fault(Mishap.SLOW, at_s=START_S - 1, for_s=90, host=HOLDER)],
+        faults=[Fault(Mishap.SLOW_LINK, at_s=START_S - 1, for_s=90, host=HOLDER)],
         uplink=10 * MB,
     )
 
@@ -129,11 +130,11 @@ def test_a_queued_pull(run: Run, by_tag: bool) -> None:
 
     # Without mirrors, the queued pull takes about 2 s, for which 14 s are promised. Measured: 10.3 s, of which it
     # waits 7 s for its first slot.
-    assert queued_pull.seconds < promised_s(without_s=2)
+    assert queued_pull.seconds < promised_s(without_mirrors_s=2)
 
 
 @pytest.mark.parametrize("by_tag", [False, True])
-def test_a_queued_pull_with_a_fast_holder(run_allowing_failures: Run, by_tag: bool) -> None:
+def test_a_late_queued_pull_still_tries_its_fast_holder(run_allowing_failures: Run, by_tag: bool) -> None:
     """A pull that is already late when it gets its first slot still tries its holder.
 
     The small image waits behind a large one from a slow holder, and so misses its deadline. But its own holder is
@@ -149,7 +150,7 @@ def test_a_queued_pull_with_a_fast_holder(run_allowing_failures: Run, by_tag: bo
             Pull(host=client, image="first", at_s=START_S),
             Pull(host=client, image="queued", at_s=START_S + 0.5, by_tag=by_tag),
         ],
-        faults=[Fault(Mishap.SLOW, at_s=START_S - 1, for_s=100, host=slow_holder)],
+        faults=[Fault(Mishap.SLOW_LINK, at_s=START_S - 1, for_s=100, host=slow_holder)],
         uplink=10 * MB,
     )
 
@@ -159,12 +160,12 @@ def test_a_queued_pull_with_a_fast_holder(run_allowing_failures: Run, by_tag: bo
     assert queued_pull.registry_bytes == 0
     # The registry needs 1.2 s for the small image, and 6 s for the large one. The lower bound (12.4 s) shows that the
     # pull really was late, and the upper one (22 s) is the promise for the large image. Measured: 18.2 s.
-    assert promised_s(without_s=1.2) < queued_pull.seconds < promised_s(without_s=6)
+    assert promised_s(without_mirrors_s=1.2) < queued_pull.seconds < promised_s(without_mirrors_s=6)
 
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("holder", [0, 1])
-def test_a_registry_is_fast_again(run: Run, holder: int, seed: int) -> None:
+def test_the_deadline_follows_the_registrys_latest_speed(run: Run, holder: int, seed: int) -> None:
     """The deadline follows the registry's latest speed, so a client soon leaves a crawling holder.
 
     The only fast download ends before the holder's next report of its speed is due. It must be reported all the same.
@@ -176,7 +177,7 @@ def test_a_registry_is_fast_again(run: Run, holder: int, seed: int) -> None:
         hosts=[Host(link=100 * MB)] * 3,
         images=[Image("before", layers=[2 * MB]), Image("app", layers=[10 * MB] * 3)],
         pulls=[slow_download, fast_download, Pull(host=client, image="app", at_s=20)],
-        faults=[Fault(Mishap.CRAWL, at_s=19, for_s=90, host=holder)],
+        faults=[Fault(Mishap.VERY_SLOW_LINK, at_s=19, for_s=90, host=holder)],
         uplink=MB / 4,
         later_uplink=100 * MB,
         rollout_at_s=14,
@@ -186,15 +187,15 @@ def test_a_registry_is_fast_again(run: Run, holder: int, seed: int) -> None:
     client_pull = pull_of(run(scenario), host=client)
 
     # The fast registry needs 0.4 s, for which 10.8 s are promised. The holder would need 30 s. Measured: 7.2 s.
-    assert client_pull.seconds < promised_s(without_s=0.4)
+    assert client_pull.seconds < promised_s(without_mirrors_s=0.4)
 
 
 # -- a registry that refuses the fallback --
 
-REGISTRY_REFUSES_LAYERS = Fault(Mishap.REFUSE, at_s=START_S - 1, for_s=120, host=CLIENT)
+REGISTRY_REFUSES_LAYERS = Fault(Mishap.REGISTRY_REFUSES, at_s=START_S - 1, for_s=120, host=CLIENT)
 
 
-def private_image_with_slow_holder(*faults: Fault, release: str = NEW, wrong_secrets: int = 0) -> Scenario:
+def private_image_with_slow_holder(*faults: Fault, release: str = NEW_CONTAINERD, wrong_secrets: int = 0) -> Scenario:
     """Return a scenario with a private image that takes 6 s from the registry, and 60 s from its holder."""
     return Scenario(
         hosts=[Host(link=10 * MB), Host(containerd=release)],
@@ -203,13 +204,13 @@ def private_image_with_slow_holder(*faults: Fault, release: str = NEW, wrong_sec
             Pull(host=HOLDER, image="app"),
             Pull(host=CLIENT, image="app", at_s=START_S, wrong_secrets=wrong_secrets),
         ],
-        faults=[*faults, Fault(Mishap.SLOW, at_s=START_S - 1, for_s=90, host=HOLDER)],
+        faults=[*faults, Fault(Mishap.SLOW_LINK, at_s=START_S - 1, for_s=90, host=HOLDER)],
         uplink=10 * MB,
         needs_login=True,
     )
 
 
-@pytest.mark.parametrize(("release", "wrong_secrets"), [(OLD, 1), (NEW, 3)])
+@pytest.mark.parametrize(("release", "wrong_secrets"), [(OLD_CONTAINERD, 1), (NEW_CONTAINERD, 3)])
 def test_a_wrong_secret_fails_no_pull(run: Run, release: str, wrong_secrets: int) -> None:
     """A pull by digest first needs its secret when it falls back. If that is wrong, the slow holder sends the rest."""
     scenario = private_image_with_slow_holder(release=release, wrong_secrets=wrong_secrets)
@@ -256,7 +257,7 @@ def test_a_pull_that_fell_back_is_shared(run: Run) -> None:
             Pull(host=second_client, image="app", at_s=START_S + 17),
         ],
         faults=[
-            Fault(Mishap.SLOW, at_s=START_S - 1, for_s=17, host=holder),
+            Fault(Mishap.SLOW_LINK, at_s=START_S - 1, for_s=17, host=holder),
             Fault(Mishap.CRASH, at_s=START_S + 16, for_s=30, host=holder),
         ],
         uplink=10 * MB,
@@ -269,7 +270,7 @@ def test_a_pull_that_fell_back_is_shared(run: Run) -> None:
     assert pull_of(outcome, host=second_client).registry_bytes < LESS_THAN_A_LAYER
 
 
-@pytest.mark.parametrize(("mishap", "clients"), [(Mishap.SLOW, 1), (Mishap.FREEZE, 2)])
+@pytest.mark.parametrize(("mishap", "clients"), [(Mishap.SLOW_LINK, 1), (Mishap.FREEZE, 2)])
 def test_clients_that_fell_back_resume_a_broken_download_at_the_registry(
     run: Run, mishap: Mishap, clients: int
 ) -> None:
@@ -289,7 +290,7 @@ def test_clients_that_fell_back_resume_a_broken_download_at_the_registry(
     slowest_pull_s = max(run(replace(scenario, registry_faults=[broken_bodies])).seconds)
 
     # The lower limit shows that a download was still running at the break. Each client needs the uplink for 6 s.
-    assert breaks_after_s < slowest_pull_s < promised_s(without_s=6 * clients)
+    assert breaks_after_s < slowest_pull_s < promised_s(without_mirrors_s=6 * clients)
 
 
 @pytest.mark.parametrize("holders", [1, 2], ids=["from one holder", "in stripes from two"])
@@ -298,7 +299,7 @@ def test_a_slow_disk_causes_no_fallback(run: Run, holders: int) -> None:
     # The disk needs over 20 s for the layer, while the registry could send it in less than one.
     scenario = pull_from_holders(
         holders=[Host(link=25 * MB)] * holders,
-        clients=[Host(disk=3 * MB, cached=30 * MB)],
+        clients=[Host(disk_speed=3 * MB, page_cache_bytes=30 * MB)],
         image=Image("app", layers=[100 * MB]),
     )
 
@@ -328,7 +329,7 @@ def test_the_registrys_measured_speed_survives_a_restart(run: Run) -> None:
     outcome = run(scenario)
 
     # The registry needs 8 s for both children, and the slow root would need 40 s.
-    assert max(pull_of(outcome, host=child).seconds for child in children) < promised_s(without_s=8)
+    assert max(pull_of(outcome, host=child).seconds for child in children) < promised_s(without_mirrors_s=8)
 
 
 # -- which holder sends --
@@ -346,9 +347,9 @@ def test_a_holder_in_the_same_zone_is_preferred(run: Run) -> None:
 
 
 @pytest.mark.parametrize(
-    "mishap", [Mishap.REMOVE, Mishap.RESTART, Mishap.CRASH, Mishap.CUT], ids=lambda mishap: mishap.name
+    "mishap", [Mishap.REMOVE, Mishap.RESTART, Mishap.CRASH, Mishap.NO_NETWORK], ids=lambda mishap: mishap.name
 )
-def test_the_zone_gate_is_lost_after_its_pull(run: Run, mishap: Mishap) -> None:
+def test_nobody_waits_for_a_gate_lost_after_its_pull(run: Run, mishap: Mishap) -> None:
     """A host does not wait for a neighbour that has had the image, but has lost it or has failed.
 
     Only one host of a zone, its *gate*, copies a layer from another zone, and its neighbours copy from the gate. The
@@ -395,12 +396,12 @@ def test_a_filtered_download_is_not_shared(run: Run) -> None:
 # -- a pull waits for a holder that may return, and leaves one that is dead --
 
 
-@pytest.mark.parametrize("release", [OLD, NEW])
+@pytest.mark.parametrize("release", [OLD_CONTAINERD, NEW_CONTAINERD])
 @pytest.mark.parametrize(
     "outage",
     [
         pytest.param([], id="with a registry"),
-        pytest.param([Fault(Mishap.BLOCK, at_s=START_S - 9, for_s=90, host=CLIENT)], id="in an outage"),
+        pytest.param([Fault(Mishap.NO_REGISTRY, at_s=START_S - 9, for_s=90, host=CLIENT)], id="in an outage"),
     ],
 )
 @pytest.mark.parametrize(
@@ -427,15 +428,15 @@ def test_a_pull_waits_for_a_briefly_frozen_holder(
     ("mishap", "after_s", "for_s"),
     [
         pytest.param(Mishap.FREEZE, 0.1, 8, id="a long pause"),
-        pytest.param(Mishap.CUT, 0.1, 8, id="a long gap in the network"),
-        pytest.param(Mishap.CUT, -0.1, 1.5, id="a short gap at the start"),
+        pytest.param(Mishap.NO_NETWORK, 0.1, 8, id="a long gap in the network"),
+        pytest.param(Mishap.NO_NETWORK, -0.1, 1.5, id="a short gap at the start"),
         pytest.param(Mishap.CRASH, 0.1, 1.5, id="a restart"),
     ],
 )
-def test_the_only_holder_fails_in_an_outage(run: Run, mishap: Mishap, after_s: float, for_s: float) -> None:
+def test_in_an_outage_a_pull_awaits_its_failed_holder(run: Run, mishap: Mishap, after_s: float, for_s: float) -> None:
     """Without a registry, the first attempt waits for the holder, even if the gossip has given it up."""
     holder_is_away = Fault(mishap, at_s=START_S + after_s, for_s=for_s, host=HOLDER)
-    client_loses_registry = Fault(Mishap.BLOCK, at_s=START_S - 9, for_s=90, host=CLIENT)
+    client_loses_registry = Fault(Mishap.NO_REGISTRY, at_s=START_S - 9, for_s=90, host=CLIENT)
     scenario = Scenario(
         hosts=[Host(), Host()],
         images=[Image("app", layers=[10 * MB] * 6)],
@@ -466,7 +467,7 @@ def test_another_holder_sends_the_rest_if_one_dies(run: Run, mishap: Mishap, max
     assert client_pull.seconds < from_one_holder_s + max_lost_s
 
 
-@pytest.mark.parametrize("release", [OLD, NEW])
+@pytest.mark.parametrize("release", [OLD_CONTAINERD, NEW_CONTAINERD])
 def test_a_killed_holder_causes_a_fallback_at_once(run: Run, release: str) -> None:
     """A closed port is reason enough, even though the holder has delivered a moment ago."""
     death = Fault(Mishap.CRASH, at_s=START_S + 2.5, for_s=30, host=HOLDER)
@@ -480,12 +481,12 @@ def test_a_killed_holder_causes_a_fallback_at_once(run: Run, release: str) -> No
 @pytest.mark.parametrize(
     ("options", "max_s"),
     [
-        pytest.param({}, promised_s(without_s=6), id="deadline"),  # 22 s. Measured: 18.5 s.
+        pytest.param({}, promised_s(without_mirrors_s=6), id="deadline"),  # 22 s. Measured: 18.5 s.
         # One wait, the download, and a margin. Measured: 25.6 s.
         pytest.param(NO_DEADLINE, 20 + 6 + 6, id="no deadline"),
     ],
 )
-def test_the_only_holder_stays_silent(run: Run, options: dict[str, str], max_s: float) -> None:
+def test_the_registry_takes_over_from_a_silent_holder(run: Run, options: dict[str, str], max_s: float) -> None:
     """The registry takes over at the deadline. Without one, the pull waits for 20 s once, and not for each layer."""
     scenario = Scenario(
         hosts=[Host(), Host(options=options)],
@@ -502,9 +503,9 @@ def test_the_only_holder_stays_silent(run: Run, options: dict[str, str], max_s: 
 
 
 def test_without_a_deadline_clients_queue_at_a_busy_holder(run: Run) -> None:
-    """With `ONE_SLOT`, the holder sends one layer at a time. The registry would be ten times as fast."""
+    """With `ONE_UPLOAD_SLOT`, the holder sends one layer at a time. The registry would be ten times as fast."""
     # Without shared downloads, the clients can't copy from each other while they wait.
-    host = Host(link=12 * MB, options=NO_DEADLINE | ONE_SLOT | {"herd": "false"})
+    host = Host(link=12 * MB, options=NO_DEADLINE | ONE_UPLOAD_SLOT | {"herd": "false"})
     scenario = replace(pull_from_holders(holders=[host], clients=[host] * 2), uplink=125 * MB)
 
     _holder_pull, *client_pulls = run(scenario).pulls

@@ -50,7 +50,7 @@ _ROLLOUT = Scenario(
 _SLOW_HOLDER = replace(
     _ROLLOUT,
     pulls=[Pull(host=0, image="app"), Pull(host=1, image="app", at_s=5)],
-    faults=[Fault(Mishap.CRAWL, at_s=4, for_s=90, host=0)],
+    faults=[Fault(Mishap.VERY_SLOW_LINK, at_s=4, for_s=90, host=0)],
 )
 
 
@@ -151,7 +151,7 @@ def test_a_lost_network_excuses_one_failed_attempt(cut_at_s: float, failed_attem
     """
     attempt = Attempt("app", began_s=3, ending=Ending.FAILED)
     outcome = _made_up_outcome(_ROLLOUT, failures=["timeout"] * failed_attempts, attempts=[attempt])
-    outcome.applied_faults.append(AppliedFault(Mishap.CUT, host=3, from_s=cut_at_s))
+    outcome.applied_faults.append(AppliedFault(Mishap.NO_NETWORK, host=3, from_s=cut_at_s))
 
     assert _verdict_on(outcome) == expected
 

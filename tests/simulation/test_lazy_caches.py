@@ -6,8 +6,8 @@ has a layer only after it has been asked for the manifest, and so refuses. Each 
 such a failure, the mirror leaves the next attempt's manifest to the registry.
 
 With `Layout.WRAP`, the default, containerd asks the mirror once more if the registry fails. With `Layout.SINGLE`, it
-does not. From `lazy_from_s` on, the registry is an empty lazy cache. `OLD` and `NEW` are containerd 1.7 and 2.4. The
-random seeds of the simulation have no lazy caches, so these tests are the only ones.
+does not. From `lazy_from_s` on, the registry is an empty lazy cache. `OLD_CONTAINERD` and `NEW_CONTAINERD` are
+containerd 1.7 and 2.4. The random seeds of the simulation have no lazy caches, so these tests are the only ones.
 """
 
 from collections.abc import Sequence
@@ -19,8 +19,8 @@ from lab.simulation.pulls import Run
 from lab.simulation.pulls.scenario import (
     BACK_OFF_S,
     MB,
-    NEW,
-    OLD,
+    NEW_CONTAINERD,
+    OLD_CONTAINERD,
     Fault,
     Host,
     Image,
@@ -53,11 +53,13 @@ def peer_without_layers(hosts: Sequence[Host], *, by_tag: bool = False, has_inde
     )
 
 
-@pytest.mark.parametrize("release", [OLD, NEW])
+@pytest.mark.parametrize("release", [OLD_CONTAINERD, NEW_CONTAINERD])
 @pytest.mark.parametrize("layout", list(Layout))
 @pytest.mark.parametrize("by_tag", [False, True])
 @pytest.mark.parametrize("has_index", [False, True])
-def test_a_lazy_cache(run_allowing_failures: Run, release: str, layout: Layout, by_tag: bool, has_index: bool) -> None:
+def test_a_pull_from_a_lazy_cache_works_at_the_second_attempt(
+    run_allowing_failures: Run, release: str, layout: Layout, by_tag: bool, has_index: bool
+) -> None:
     """A pull from a lazy cache works at its second attempt: by tag and by digest, and with or without an index."""
     client = 1
     scenario = peer_without_layers([Host(containerd=release, layout=layout)], by_tag=by_tag, has_index=has_index)
@@ -110,8 +112,8 @@ def test_the_peer_serves_a_manifest_that_the_registry_refuses(
     assert len(pull_of(outcome, host=client).failures) == failed_attempts
 
 
-@pytest.mark.parametrize("release", [OLD, NEW])
-def test_a_silent_registry(run_allowing_failures: Run, release: str) -> None:
+@pytest.mark.parametrize("release", [OLD_CONTAINERD, NEW_CONTAINERD])
+def test_a_retry_does_not_leave_its_manifest_to_a_silent_registry(run_allowing_failures: Run, release: str) -> None:
     """If a peer has the layers by then, the second attempt does not leave its manifest to a registry that hangs."""
     _peer, client, full_holder = range(3)
     scenario = peer_without_layers([Host(containerd=release)])

@@ -11,8 +11,8 @@ the `CLIENT`. So a pod that gets "new" was served by the registry, and one that 
 retries a failed attempt after 10 s.
 
 In containerd's hosts.toml, the mirror stands before and after the registry (`Layout.WRAP`, the default), or only before
-it (`SINGLE`). At each of `looks_s`, an operator reads the mirror's status. `first_byte_s` delays each response of the
-registry. `OLD` and `NEW` are containerd 1.7 and 2.4.
+it (`SINGLE`). At each of `look_times_s`, an operator reads the mirror's status. `first_byte_s` delays each response of
+the registry. `OLD_CONTAINERD` and `NEW_CONTAINERD` are containerd 1.7 and 2.4.
 """
 
 from collections.abc import Sequence
@@ -23,8 +23,8 @@ import pytest
 
 from lab.simulation.pulls import Run, Simulator, registry
 from lab.simulation.pulls.scenario import (
-    NEW,
-    OLD,
+    NEW_CONTAINERD,
+    OLD_CONTAINERD,
     STALE_TAGS,
     Host,
     Image,
@@ -57,7 +57,7 @@ OUTAGE = RegistryFault(status=500, at_s=START_S - 1, for_s=FOREVER_S, is_behind_
 NO_IMAGE = ""
 REFUSED = [NO_IMAGE] * 3
 
-both_releases = pytest.mark.parametrize("release", [OLD, NEW])
+both_releases = pytest.mark.parametrize("release", [OLD_CONTAINERD, NEW_CONTAINERD])
 
 
 def run_pods(
@@ -95,8 +95,8 @@ def images_by_pod(outcome: Outcome) -> list[list[str]]:
 
 
 def registry_states(outcome: Outcome) -> list[str]:
-    """Return what the client's status says about the registry at each of the scenario's `looks_s`."""
-    statuses = [outcome.inspected[at_s, f"n{CLIENT}"]["status"] for at_s in outcome.scenario.looks_s]
+    """Return what the client's status says about the registry at each of the scenario's `look_times_s`."""
+    statuses = [outcome.inspected[at_s, f"n{CLIENT}"]["status"] for at_s in outcome.scenario.look_times_s]
     return [status["registries"][registry.NAME] for status in statuses]
 
 
@@ -130,12 +130,15 @@ def test_the_mirror_asks_only_refused_pulls_for_their_secret(
 @pytest.mark.parametrize(
     "host",
     [
-        pytest.param(Host(containerd=OLD, check_error="unexpected status: 503 Service Unavailable"), id="server error"),
         pytest.param(
-            Host(containerd=NEW, check_error=f"dial tcp {registry.NAME}: connect: connection refused"), id="refused"
+            Host(containerd=OLD_CONTAINERD, check_error="unexpected status: 503 Service Unavailable"), id="server error"
         ),
         pytest.param(
-            Host(containerd=NEW, check_error=f"dial tcp {registry.NAME}: i/o timeout", options=STALE_TAGS),
+            Host(containerd=NEW_CONTAINERD, check_error=f"dial tcp {registry.NAME}: connect: connection refused"),
+            id="refused",
+        ),
+        pytest.param(
+            Host(containerd=NEW_CONTAINERD, check_error=f"dial tcp {registry.NAME}: i/o timeout", options=STALE_TAGS),
             id="timeout, with stale tags",
         ),
     ],
@@ -151,7 +154,7 @@ def test_a_false_outage_gives_no_pod_an_old_image(run_allowing_failures: Run, ho
         images=[OLD_IMAGE, NEW_IMAGE, *moves, Image("other", layers=[1000])],
         pulls=[*good_pods, *refused_pods, HOLDERS_PULL],
         needs_login=True,
-        looks_s=[39],
+        look_times_s=[39],
     )
 
     outcome = run_allowing_failures(scenario)
@@ -168,9 +171,9 @@ def test_the_first_attempt_works_in_an_outage_behind_the_login(simulator: Simula
     """The status shows the outage until a pull has worked again."""
     short_outage = replace(OUTAGE, for_s=30)
     later_pod = replace(POD, at_s=START_S + 60)
-    looks_s = [START_S + 12, later_pod.at_s - 5, later_pod.at_s + 5]
+    look_times_s = [START_S + 12, later_pod.at_s - 5, later_pod.at_s + 5]
 
-    outcome = run_pods(simulator, Host(containerd=release), [POD, later_pod], short_outage, looks_s=looks_s)
+    outcome = run_pods(simulator, Host(containerd=release), [POD, later_pod], short_outage, look_times_s=look_times_s)
 
     assert images_by_pod(outcome) == [["old"], ["new"]]
     assert 10 < outcome.pulls[0].seconds < 12  # the proof takes 10 s
@@ -208,7 +211,7 @@ def test_a_proof_holds_only_for_its_secret(simulator: Simulator, release: str, s
 def test_pulls_with_the_same_secret_share_one_proof(simulator: Simulator) -> None:
     pods = [replace(POD, at_s=START_S + number / 10) for number in range(20)]
 
-    outcome = run_pods(simulator, Host(containerd=NEW), pods, OUTAGE)
+    outcome = run_pods(simulator, Host(containerd=NEW_CONTAINERD), pods, OUTAGE)
 
     assert images_by_pod(outcome) == [["old"]] * 20
     assert max(outcome.seconds) < 12  # one proof takes 10 s
@@ -226,7 +229,7 @@ def test_a_proof_holds_for_ten_seconds(simulator: Simulator, later_s: float, exp
     later_pod = replace(POD, at_s=START_S + later_s)
     short_errors = replace(OUTAGE, at_s=later_pod.at_s - 1, for_s=5)
 
-    outcome = run_pods(simulator, Host(containerd=NEW), [POD, later_pod], outage, short_errors)
+    outcome = run_pods(simulator, Host(containerd=NEW_CONTAINERD), [POD, later_pod], outage, short_errors)
 
     assert images_by_pod(outcome) == [["old"], [expected_image]]
 
@@ -252,7 +255,7 @@ def test_only_the_right_secret_gets_a_stale_tag(simulator: Simulator, status: in
     incident = replace(OUTAGE, status=status, for_s=15)
     pods = [replace(POD, at_s=at_s, wrong_secrets=1) for at_s in (START_S, START_S + 20)]
 
-    outcome = run_pods(simulator, Host(containerd=NEW, options=STALE_TAGS), pods, incident)
+    outcome = run_pods(simulator, Host(containerd=NEW_CONTAINERD, options=STALE_TAGS), pods, incident)
 
     during_incident, after_incident = images_by_pod(outcome)
     assert during_incident == [NO_IMAGE, NO_IMAGE, NO_IMAGE, "old"]  # wrong, right, and after the back-off again
@@ -292,7 +295,11 @@ def test_a_hang_behind_the_login_costs_each_pull_a_minute(simulator: Simulator) 
     pods = [replace(POD, at_s=START_S + later_s) for later_s in (0, 70, 200)]
 
     outcome = run_pods(
-        simulator, Host(containerd=NEW), pods, hang, looks_s=[START_S + 65, START_S + 195, START_S + 205]
+        simulator,
+        Host(containerd=NEW_CONTAINERD),
+        pods,
+        hang,
+        look_times_s=[START_S + 65, START_S + 195, START_S + 205],
     )
 
     assert images_by_pod(outcome) == [["old"], ["old"], ["new"]]
@@ -305,7 +312,11 @@ def test_containerd_1_waits_for_the_end_of_a_hang(simulator: Simulator) -> None:
     hang = replace(OUTAGE, status=NO_RESPONSE, for_s=500)
 
     outcome = run_pods(
-        simulator, Host(containerd=OLD), [POD], hang, looks_s=[START_S + 105, START_S + 490, START_S + 510]
+        simulator,
+        Host(containerd=OLD_CONTAINERD),
+        [POD],
+        hang,
+        look_times_s=[START_S + 105, START_S + 490, START_S + 510],
     )
 
     assert images_by_pod(outcome) == [["new"]]
@@ -319,7 +330,7 @@ slow_responses = pytest.mark.parametrize("response_s", [3, 7])
 
 
 @slow_responses
-def test_a_tenants_hanging_repository(simulator: Simulator, response_s: float) -> None:
+def test_one_hanging_repository_does_not_affect_the_others(simulator: Simulator, response_s: float) -> None:
     """While one repository of a slow registry hangs, others give their new image, and only to pods with a secret."""
     hang = RegistryFault(status=NO_RESPONSE, at_s=START_S - 1, for_s=FOREVER_S, path="/tenant/")
     tenant = Pull(host=CLIENT, image="tenant", at_s=START_S, by_tag=True, max_failures=1)
@@ -329,7 +340,7 @@ def test_a_tenants_hanging_repository(simulator: Simulator, response_s: float) -
 
     outcome = run_pods(
         simulator,
-        Host(containerd=NEW),
+        Host(containerd=NEW_CONTAINERD),
         [tenant, without_secret, neighbour],
         hang,
         images=[OLD_IMAGE, NEW_IMAGE, Image("tenant", layers=[1000])],
@@ -341,14 +352,19 @@ def test_a_tenants_hanging_repository(simulator: Simulator, response_s: float) -
 
 
 @slow_responses
-def test_a_hang_ends_and_the_registry_is_slow(simulator: Simulator, response_s: float) -> None:
+def test_after_a_hang_a_slow_registry_gives_the_new_image(simulator: Simulator, response_s: float) -> None:
     """Each pod that starts after a proved hang gets the new image, although the registry is still slow."""
     hang = RegistryFault(status=NO_RESPONSE, at_s=START_S - 1, for_s=101)
     ends_at_s = hang.at_s + hang.for_s
     later_pods = [replace(POD, at_s=ends_at_s + 1 + 5 * number) for number in range(8)]
 
     outcome = run_pods(
-        simulator, Host(containerd=NEW), [POD, *later_pods], hang, first_byte_s=response_s, looks_s=[ends_at_s - 1]
+        simulator,
+        Host(containerd=NEW_CONTAINERD),
+        [POD, *later_pods],
+        hang,
+        first_byte_s=response_s,
+        look_times_s=[ends_at_s - 1],
     )
 
     assert registry_states(outcome) == ["down"]

@@ -10,7 +10,7 @@ adds a second key, a *tombstone*, that cancels the previous digest.
 
 Images with the same `pushed_to` share one tag, which moves to each at its `pushed_at_s`. A pull `by_tag` gets whatever
 the tag means then, whichever of these images it names. `Mishap.FREEZE` stops a mirror without closing its connections,
-and `CUT` takes its network away.
+and `NO_NETWORK` takes its network away.
 """
 
 from collections.abc import Mapping, Sequence
@@ -83,17 +83,19 @@ MEETS_FAULT_FIRST = Pull(host=CLIENT, image="other", at_s=38.5)
     [
         pytest.param(Fault(Mishap.FREEZE, at_s=39.9, for_s=2, host=NEW_HOLDER), [], id="pauses"),
         pytest.param(
-            Fault(Mishap.CUT, at_s=39.9, for_s=2, host=NEW_HOLDER), [], id="drops SYNs, as with a full backlog"
+            Fault(Mishap.NO_NETWORK, at_s=39.9, for_s=2, host=NEW_HOLDER), [], id="drops SYNs, as with a full backlog"
         ),
         pytest.param(
             Fault(Mishap.FREEZE, at_s=38.4, for_s=4, host=NEW_HOLDER), [MEETS_FAULT_FIRST], id="has just timed out"
         ),
         pytest.param(
-            Fault(Mishap.CUT, at_s=38.4, for_s=3, host=NEW_HOLDER), [MEETS_FAULT_FIRST], id="was just unreachable"
+            Fault(Mishap.NO_NETWORK, at_s=38.4, for_s=3, host=NEW_HOLDER),
+            [MEETS_FAULT_FIRST],
+            id="was just unreachable",
         ),
     ],
 )
-def test_the_holder_of_the_newer_image_is_late(
+def test_the_newer_image_wins_although_its_holder_responds_late(
     run_allowing_failures: Run, fault: Fault, other_pulls: list[Pull]
 ) -> None:
     """In an outage, a pod gets the newer image although its only holder responds seconds after the other one."""
@@ -121,7 +123,7 @@ def test_a_frozen_holder_is_awaited_for_only_five_seconds(
 # -- finding the holders --
 
 
-def test_a_moved_tag_among_many_holders(simulator: Simulator) -> None:
+def test_three_new_holders_win_against_thousands_of_old_ones(simulator: Simulator) -> None:
     """In an outage, thousands of nodes with a tag's old image pull the tag. All get the new one, which three have."""
     # The 28 simulated hosts together cause the load of all 5,000 nodes.
     fleet = MovedTag(nodes=5000, stand_ins=28, new_holders=3)
@@ -132,7 +134,7 @@ def test_a_moved_tag_among_many_holders(simulator: Simulator) -> None:
     assert rollout.old == 0
 
 
-def test_a_moved_tag_at_the_end_of_a_broadcast(run_allowing_failures: Run) -> None:
+def test_a_moved_tags_keys_survive_a_split_between_broadcasts(run_allowing_failures: Run) -> None:
     """The key of a tag fills a broadcast of common keys, and that of its new digest goes into the next. Both are sent.
 
     Otherwise the peers would not know that the only host with the new image has the tag.
@@ -268,7 +270,7 @@ def images_in_outage(outcome: Outcome) -> list[str]:
     return [result.attempts[-1].image for result in outcome.pulls if result.pull.at_s >= START_S]
 
 
-def test_a_tag_that_moves_twice_in_a_minute(run_allowing_failures: Run) -> None:
+def test_a_tombstone_reveals_a_tags_quick_second_move(run_allowing_failures: Run) -> None:
     """A client asks a holder whose filter has the client's own digest, if a tombstone cancels that.
 
     Both hosts have pulled "b", and only the holder has then pulled "c". Its filter still has the key of "b", so without
@@ -289,7 +291,9 @@ def test_a_tag_that_moves_twice_in_a_minute(run_allowing_failures: Run) -> None:
 
 
 @pytest.mark.parametrize("last_is_copy_of", ["", "b"], ids=["to a new image", "to the image of the others"])
-def test_a_tag_moves_on_after_a_rollback(run_allowing_failures: Run, last_is_copy_of: str) -> None:
+def test_after_a_rollback_even_a_common_tombstone_is_broadcast(
+    run_allowing_failures: Run, last_is_copy_of: str
+) -> None:
     """A host broadcasts a tombstone that many others have had for a minute.
 
     The tag moves from "a" to "b", back to "a", and on to a last image, which only the holder pulls. Its tombstone for
@@ -363,7 +367,7 @@ def test_a_fresh_copy_of_an_old_image_still_loses(run_allowing_failures: Run) ->
 def test_a_pull_fails_if_the_winners_manifest_arrives_damaged(run_allowing_failures: Run) -> None:
     """The host has the older image "a" itself, but must not use it."""
     has_a, has_b = range(2)
-    wrong_bytes = Fault(Mishap.LIE, at_s=18, for_s=40, host=has_b)
+    wrong_bytes = Fault(Mishap.MIRROR_CORRUPTS, at_s=18, for_s=40, host=has_b)
     starts_s = [(has_a, WHILE_A_S), (has_b, WHILE_B_S), (has_a, START_S)]
 
     outcome = run_allowing_failures(tag_that_moves_twice(starts_s, wrong_bytes))

@@ -9,8 +9,9 @@ The `Layout` is the order of the entries in containerd's hosts.toml. With `WRAP`
 and after the registry, so the attempt that meets the outage can still work. With `SINGLE`, it stands only before, so
 that attempt fails, and the kubelet retries after 10 s.
 
-In most tests, the `HOLDER` pulls first, and the `CLIENT` pulls the same tags at `START_S`. `OLD` and `NEW` are
-containerd 1.7 and 2.4. `test_moved_tags.py` shows which image the cluster chooses if its hosts disagree.
+In most tests, the `HOLDER` pulls first, and the `CLIENT` pulls the same tags at `START_S`. `OLD_CONTAINERD` and
+`NEW_CONTAINERD` are containerd 1.7 and 2.4. `test_moved_tags.py` shows which image the cluster chooses if its hosts
+disagree.
 """
 
 from collections.abc import Mapping, Sequence
@@ -22,8 +23,8 @@ import pytest
 from lab.simulation.pulls import Run
 from lab.simulation.pulls.scenario import (
     MB,
-    NEW,
-    OLD,
+    NEW_CONTAINERD,
+    OLD_CONTAINERD,
     STALE_TAGS,
     Fault,
     Host,
@@ -49,7 +50,7 @@ NO_RESPONSE = None
 ONLY_THE_FIRST_REQUEST = 1000
 
 all_layouts = pytest.mark.parametrize("layout", list(Layout))
-both_releases = pytest.mark.parametrize("release", [OLD, NEW])
+both_releases = pytest.mark.parametrize("release", [OLD_CONTAINERD, NEW_CONTAINERD])
 
 
 class Success(NamedTuple):
@@ -70,7 +71,7 @@ def holder_and_client(
     *registry_faults: RegistryFault,
     starts_s: Sequence[float] = (START_S,),
     faults: Sequence[Fault] = (),
-    containerd: str = NEW,
+    containerd: str = NEW_CONTAINERD,
     layout: Layout = Layout.WRAP,
     options: Mapping[str, str | list[str]] = {},
     secret: Secret = Secret.RIGHT,
@@ -116,7 +117,7 @@ def test_a_healthy_registry_is_never_checked(run_allowing_failures: Run, layout:
     ]
     pull_by_digest = Pull(host=HOLDER, image="app", at_s=60)
     scenario = Scenario(
-        hosts=[Host(containerd=OLD, layout=layout), Host(containerd=NEW, layout=layout)],
+        hosts=[Host(containerd=OLD_CONTAINERD, layout=layout), Host(containerd=NEW_CONTAINERD, layout=layout)],
         images=images,
         pulls=[*pulls_by_tag, pull_by_digest],
         uplink=5 * MB,
@@ -129,7 +130,10 @@ def test_a_healthy_registry_is_never_checked(run_allowing_failures: Run, layout:
 
 @pytest.mark.parametrize(
     ("failing_path", "pods", "release"),
-    [pytest.param("", 1, OLD, id="all requests fail"), pytest.param("manifests", 20, NEW, id="manifests fail")],
+    [
+        pytest.param("", 1, OLD_CONTAINERD, id="all requests fail"),
+        pytest.param("manifests", 20, NEW_CONTAINERD, id="manifests fail"),
+    ],
 )
 def test_first_pulls_in_an_outage_wait_only_for_the_proof(
     run_allowing_failures: Run, failing_path: str, pods: int, release: str
@@ -188,7 +192,7 @@ def test_containerd_1_waits_for_the_end_of_a_hang(run_allowing_failures: Run) ->
     """With containerd 1, a check can only ask for a random tag. If that hangs, it proves nothing about real tags."""
     hang = RegistryFault(status=NO_RESPONSE, at_s=10, for_s=260)
 
-    outcome = run_allowing_failures(holder_and_client(hang, starts_s=[START_S, 160], containerd=OLD))
+    outcome = run_allowing_failures(holder_and_client(hang, starts_s=[START_S, 160], containerd=OLD_CONTAINERD))
 
     assert successes(client_pulls(outcome)) == [FROM_REGISTRY] * 2
 
@@ -196,7 +200,10 @@ def test_containerd_1_waits_for_the_end_of_a_hang(run_allowing_failures: Run) ->
 @all_layouts
 @pytest.mark.parametrize(
     ("release", "check_timeout_s"),
-    [pytest.param("2.1.9", 100, id="containerd would wait for ever"), pytest.param(NEW, 30, id="containerd times out")],
+    [
+        pytest.param("2.1.9", 100, id="containerd would wait for ever"),
+        pytest.param(NEW_CONTAINERD, 30, id="containerd times out"),
+    ],
 )
 def test_a_check_that_times_out_proves_an_outage(
     run_allowing_failures: Run, release: str, check_timeout_s: float, layout: Layout
@@ -215,7 +222,7 @@ def test_a_check_that_times_out_proves_an_outage(
 
 
 @pytest.mark.parametrize("syncing_images", [1, 2])
-def test_a_cache_that_syncs_another_image(run_allowing_failures: Run, syncing_images: int) -> None:
+def test_a_cache_busy_with_another_image_still_resolves_tags(run_allowing_failures: Run, syncing_images: int) -> None:
     """A cache responds for a large image only when it has copied all of it, so the checks of that name time out.
 
     Another tag, for which the cache needs 7 s, still gives the registry's new image.
@@ -247,7 +254,7 @@ def test_a_cache_that_syncs_another_image(run_allowing_failures: Run, syncing_im
 @all_layouts
 @both_releases
 @pytest.mark.parametrize("status", [500, NO_RESPONSE], ids=["fails", "hangs"])
-def test_a_cache_whose_upstream_is_down(
+def test_a_cache_without_its_upstream_causes_no_stale_tag(
     run_allowing_failures: Run, status: int | None, release: str, layout: Layout
 ) -> None:
     """A cache serves "app", but fails for names that it lacks. Those failures give no pod the old image of "app"."""
@@ -290,7 +297,7 @@ def test_pulls_that_begin_before_a_hang_is_proved_are_served(run_allowing_failur
 @both_releases
 def test_dropped_packets_are_an_outage(run_allowing_failures: Run, release: str, layout: Layout) -> None:
     """The first pull waits for containerd's timeout, and a later one only for a short check."""
-    no_route = Fault(Mishap.BLOCK, at_s=10, for_s=200, host=CLIENT)
+    no_route = Fault(Mishap.NO_REGISTRY, at_s=10, for_s=200, host=CLIENT)
     scenario = holder_and_client(starts_s=[START_S, 150], faults=[no_route], containerd=release, layout=layout)
 
     first_pull, later_pull = client_pulls(run_allowing_failures(scenario))
@@ -312,7 +319,9 @@ def test_mirrors_that_have_all_restarted_still_find_the_outage(run_allowing_fail
 
 @all_layouts
 @pytest.mark.parametrize("back_for_s", [1.0, 30.0])
-def test_the_outage_returns(run_allowing_failures: Run, back_for_s: float, layout: Layout) -> None:
+def test_a_second_outage_is_noticed_like_the_first(
+    run_allowing_failures: Run, back_for_s: float, layout: Layout
+) -> None:
     """The registry resolves a tag as soon as it is back, and the next outage is noticed like the first."""
     back_at_s = 60
     first_outage = RegistryFault(status=503, at_s=10, for_s=50)
@@ -364,7 +373,7 @@ def test_a_single_server_error_costs_no_time(
         pytest.param([RegistryFault(status=429, at_s=10, for_s=80)], id="rate limit"),
     ],
 )
-def test_no_outage(run_allowing_failures: Run, faults: list[RegistryFault]) -> None:
+def test_short_faults_and_refusals_are_no_outage(run_allowing_failures: Run, faults: list[RegistryFault]) -> None:
     """Short faults, single errors and refusals leave every tag to the registry."""
     starts_s = [START_S + later_s for later_s in (0.1, 1.5, 7, 16, 60)]
 
@@ -373,7 +382,7 @@ def test_no_outage(run_allowing_failures: Run, faults: list[RegistryFault]) -> N
     assert not any(pull.is_resolved_by_mirror for pull in client_pulls(outcome))
 
 
-def test_a_broken_repository(run_allowing_failures: Run) -> None:
+def test_the_cluster_resolves_failing_tags_but_not_refused_ones(run_allowing_failures: Run) -> None:
     """The cluster resolves the tag that fails, but not one that the registry refuses at the same time."""
     app0_fails = RegistryFault(status=500, at_s=10, for_s=FOREVER_S, path="app0/")
     app1_is_refused = RegistryFault(status=401, at_s=10, for_s=80, path="app1/")
@@ -429,7 +438,7 @@ def test_the_pods_error_ends_with_the_registrys_status(
 
 @both_releases
 def test_the_pods_error_ends_with_the_registrys_timeout(run_allowing_failures: Run, release: str) -> None:
-    during_first_pull = Fault(Mishap.BLOCK, at_s=0, for_s=70, host=HOLDER)
+    during_first_pull = Fault(Mishap.NO_REGISTRY, at_s=0, for_s=70, host=HOLDER)
 
     outcome = run_allowing_failures(holder_and_client(faults=[during_first_pull], starts_s=[100], containerd=release))
 
@@ -447,7 +456,7 @@ def test_a_late_pull_does_not_leave_for_a_failing_registry(run_allowing_failures
         hosts=[Host()] * 2,
         images=[Image("app", layers=[40 * MB] * 4)],
         pulls=[Pull(host=HOLDER, image="app"), Pull(host=CLIENT, image="app", at_s=START_S)],
-        faults=[Fault(Mishap.SLOW, at_s=10, for_s=60, host=HOLDER)],
+        faults=[Fault(Mishap.SLOW_LINK, at_s=10, for_s=60, host=HOLDER)],
         uplink=125 * MB,
     )
     failing_registry = replace(

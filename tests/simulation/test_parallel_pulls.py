@@ -9,7 +9,7 @@ old image.
 
 In most tests, the `HOLDER` has pulled `web:prod` when it meant the image "old", and the `CLIENT` pulls it after it has
 moved to "new". The fixture `run_truthfully` compares each mirror's list and each pull's image with what has really
-happened, so a test needs few assertions of its own. `OLD` and `NEW` are containerd 1.7 and 2.4.
+happened, so a test needs few assertions of its own. `OLD_CONTAINERD` and `NEW_CONTAINERD` are containerd 1.7 and 2.4.
 """
 
 from collections.abc import Mapping, Sequence
@@ -20,8 +20,8 @@ import pytest
 from lab.simulation.pulls import Run, Simulator
 from lab.simulation.pulls.scenario import (
     MB,
-    NEW,
-    OLD,
+    NEW_CONTAINERD,
+    OLD_CONTAINERD,
     STALE_TAGS,
     Fault,
     Host,
@@ -49,7 +49,7 @@ LARGE_PULL = Pull(host=CLIENT, image="large", at_s=START_S, by_tag=True)
 NO_IMAGE = ""
 
 both_settings = pytest.mark.parametrize("options", [{}, STALE_TAGS], ids=["default", "stale-tags"])
-both_releases = pytest.mark.parametrize("release", [OLD, NEW])
+both_releases = pytest.mark.parametrize("release", [OLD_CONTAINERD, NEW_CONTAINERD])
 
 
 def private_registry(images: Sequence[Image], pulls: Sequence[Pull], host: Host) -> Scenario:
@@ -209,7 +209,7 @@ def test_a_pull_is_listed_under_its_own_tag(
         *earlier_pulls,
     ]
 
-    outcome = run_truthfully(replace(private_registry(images, pulls, Host(containerd=release)), looks_s=[35]))
+    outcome = run_truthfully(replace(private_registry(images, pulls, Host(containerd=release)), look_times_s=[35]))
 
     rollout_of_v2 = outcome.seen[35, "n1"]["rollout"]
     assert sorted(pull["node"] for pull in rollout_of_v2["pulls"]) == ["n0", "n1"]
@@ -284,7 +284,7 @@ def test_an_outage_costs_a_busy_node_no_attempt(run_truthfully: Run, options: Ma
 
 
 @pytest.mark.parametrize("delay_s", [0.002, 0.02, 0.05])
-def test_two_roots_with_one_base(simulator: Simulator, run_truthfully: Run, delay_s: float) -> None:
+def test_two_roots_download_their_common_base_once(simulator: Simulator, run_truthfully: Run, delay_s: float) -> None:
     """Two hosts each download one image for both, and the images' common base is still downloaded once.
 
     The host that downloads an image is its *root*. The two request the layers of the base in opposite orders.
@@ -294,7 +294,7 @@ def test_two_roots_with_one_base(simulator: Simulator, run_truthfully: Run, dela
     backwards = forwards[::-1]
     base = [3 * MB + number for number in range(8)]
     scenario = Scenario(
-        hosts=[Host(order=forwards), Host(order=backwards)],
+        hosts=[Host(layer_order=forwards), Host(layer_order=backwards)],
         images=[Image("web", layers=[1000], base=base), Image("api", layers=[1000], base=base)],
         pulls=[
             Pull(host=web_root, image="web"),

@@ -7,10 +7,10 @@ root fails, a child becomes its *successor*, and continues the download. If a pu
 (`promised_s`). containerd downloads three layers at once, each in a *slot*.
 
 By default, `rollout` has an image of 40 MB and a registry that sends 10 MB/s (`uplink`), so one download takes 4 s
-(`scenario.fastest_s`). Links have 125 MB/s. `outcome.copies` says how often the registry has sent the images, where 1
-is ideal. The mirrors know the registry's speed only after a download, so some tests first pull the image "earlier".
-`OLD` and `NEW` are containerd 1.7 and 2.4. `run` asserts that no attempt has failed. A scenario always gives the same
-run, so a limit can be close to the "measured" figure.
+(`scenario.single_host_s`). Links have 125 MB/s. `outcome.copies` says how often the registry has sent the images, where
+1 is ideal. The mirrors know the registry's speed only after a download, so some tests first pull the image "earlier".
+`OLD_CONTAINERD` and `NEW_CONTAINERD` are containerd 1.7 and 2.4. `run` asserts that no attempt has failed. A scenario
+always gives the same run, so a limit can be close to the "measured" figure.
 """
 
 from collections.abc import Sequence
@@ -22,10 +22,10 @@ import pytest
 from lab.simulation.pulls import Run, Simulator
 from lab.simulation.pulls.scenario import (
     MB,
-    NEW,
+    NEW_CONTAINERD,
     NO_DEADLINE,
-    OLD,
-    ORDERS,
+    OLD_CONTAINERD,
+    REAL_LAYER_ORDERS,
     Fault,
     Host,
     Image,
@@ -41,13 +41,13 @@ from tests.simulation.outcomes import pull_of
 _IMAGE = Image("app", layers=[5 * MB] * 8)
 #: A late pull would fall back to the registry at its deadline, and so hide what the shared download itself does.
 #: So these hosts have no deadline, unlike a plain `Host()`.
-_OLD_HOST = Host(containerd=OLD, options=NO_DEADLINE)
-_NEW_HOST = Host(containerd=NEW, options=NO_DEADLINE)
-_CHUNKING_HOST = replace(_NEW_HOST, chunks=True)  # its containerd splits a layer into range requests
+_OLD_HOST = Host(containerd=OLD_CONTAINERD, options=NO_DEADLINE)
+_NEW_HOST = Host(containerd=NEW_CONTAINERD, options=NO_DEADLINE)
+_CHUNKING_HOST = replace(_NEW_HOST, downloads_in_chunks=True)  # its containerd splits a layer into range requests
 #: The children begin so much later than the root.
 _HEAD_START_S = 0.05
 
-both_releases = pytest.mark.parametrize("host", [_OLD_HOST, _NEW_HOST], ids=[OLD, NEW])
+both_releases = pytest.mark.parametrize("host", [_OLD_HOST, _NEW_HOST], ids=[OLD_CONTAINERD, NEW_CONTAINERD])
 
 
 def rollout(hosts: Sequence[Host], *faults: Fault, image: Image = _IMAGE, uplink: float = 10 * MB) -> Scenario:
@@ -135,7 +135,7 @@ def test_a_rollout_costs_about_as_much_as_a_single_pull(run: Run, uplink: float)
     outcome = run(scenario)
 
     assert outcome.copies < 1.01
-    assert max(outcome.seconds) < scenario.fastest_s + 1
+    assert max(outcome.seconds) < scenario.single_host_s + 1
 
 
 def test_roots_of_different_images_do_not_block_each_other(run: Run) -> None:
@@ -151,15 +151,15 @@ def test_roots_of_different_images_do_not_block_each_other(run: Run) -> None:
     outcome = run(scenario)
 
     assert outcome.copies < 1.05
-    assert max(outcome.seconds) < 1.5 * scenario.fastest_s
+    assert max(outcome.seconds) < 1.5 * scenario.single_host_s
 
 
-def test_images_with_the_same_base(run: Run) -> None:
+def test_roots_with_a_common_base_do_not_await_each_other(run: Run) -> None:
     """Two roots don't wait for each other's copy of a layer that both images have."""
     root_of_a, root_of_b = range(2)
     base = [5 * MB] * 4
     scenario = Scenario(
-        hosts=[Host(containerd=OLD, options=NO_DEADLINE)] * 2,
+        hosts=[Host(containerd=OLD_CONTAINERD, options=NO_DEADLINE)] * 2,
         images=[Image("a", layers=[1 * MB], base=base), Image("b", layers=[1 * MB], base=base)],
         pulls=[
             Pull(host=root_of_a, image="a"),
@@ -190,9 +190,9 @@ def test_nobody_waits_for_a_remote_snapshotter(run: Run, has_index: bool) -> Non
 
     # The snapshotter takes one copy, and the other two hosts share another.
     assert outcome.copies < 2.01
-    # One download (`fastest_s`) takes 0.32 s. Measured: 0.5 s.
+    # One download (`single_host_s`) takes 0.32 s. Measured: 0.5 s.
     slowest_pull_s = max(outcome.seconds)
-    assert slowest_pull_s < scenario.fastest_s + 0.7
+    assert slowest_pull_s < scenario.single_host_s + 0.7
 
 
 def test_hosts_with_an_unused_remote_snapshotter_share_a_download(run: Run) -> None:
@@ -202,7 +202,7 @@ def test_hosts_with_an_unused_remote_snapshotter_share_a_download(run: Run) -> N
     outcome = run(scenario)
 
     assert outcome.copies < 1.01
-    assert max(outcome.seconds) < scenario.fastest_s + 1
+    assert max(outcome.seconds) < scenario.single_host_s + 1
 
 
 def test_containerd_2_waits_for_layers_that_begin_late(run: Run) -> None:
@@ -227,11 +227,11 @@ def test_a_successor_continues_the_download_of_a_dead_root(run: Run, host: Host)
 
     assert outcome.copies < 1.3  # the dead root's quarter of the image may be lost
     *_, slowest_survivor_s, _dead_root_s = outcome.seconds  # the shortest comes first
-    assert slowest_survivor_s < scenario.fastest_s + 8  # the gossip gives up a silent host after 6 s
+    assert slowest_survivor_s < scenario.single_host_s + 8  # the gossip gives up a silent host after 6 s
 
 
 @pytest.mark.parametrize("seed", range(4))  # the seed decides which hosts assign the parents
-def test_the_mirror_of_the_root_restarts(run: Run, seed: int) -> None:
+def test_a_restart_of_the_roots_mirror_costs_no_second_copy(run: Run, seed: int) -> None:
     """The root's containerd goes on while its mirror restarts, so no other host downloads the image."""
     scenario = rollout([_NEW_HOST] * 3, fault_of_root(Mishap.CRASH, at_s=1, for_s=1))
 
@@ -242,7 +242,7 @@ def test_the_mirror_of_the_root_restarts(run: Run, seed: int) -> None:
 
 
 @pytest.mark.parametrize("restart_s", [5, 11])
-def test_the_mirror_of_the_root_restarts_slowly(run: Run, restart_s: float) -> None:
+def test_a_long_download_awaits_the_roots_slowly_restarting_mirror(run: Run, restart_s: float) -> None:
     """A long download waits for the root's mirror, even after the gossip has given that up."""
     takes_31_s = Image("app", layers=[15 * MB, 9 * MB, 5 * MB, 2 * MB])
     restart = fault_of_root(Mishap.CRASH, at_s=6, for_s=restart_s)
@@ -292,7 +292,7 @@ def test_only_one_child_tries_the_registry_if_all_look_late(run: Run) -> None:
         hosts=[Host()] * 4,
         images=[Image("earlier", layers=[10 * MB] * 3), Image("app", layers=[120 * MB])],
         pulls=[shows_registry_speed, *(Pull(host=host, image="app", at_s=6 + host / 10) for host in range(4))],
-        stream=3 * MB,
+        connection_speed=3 * MB,
     )
 
     _earlier_pull, _root_pull, *childrens_pulls = run(scenario).pulls
@@ -300,15 +300,15 @@ def test_only_one_child_tries_the_registry_if_all_look_late(run: Run) -> None:
     assert count_downloaders(childrens_pulls) == 1
 
 
-def test_the_root_loses_the_registry(run: Run) -> None:
+def test_a_child_gives_up_all_downloads_of_a_stalled_root(run: Run) -> None:
     """A child gives up all downloads of a root at once if that root has got no byte for 15 s."""
-    scenario = rollout([_NEW_HOST] * 2, fault_of_root(Mishap.BLOCK, at_s=1, for_s=40))
+    scenario = rollout([_NEW_HOST] * 2, fault_of_root(Mishap.NO_REGISTRY, at_s=1, for_s=40))
 
     child_s, _root_s = run(scenario).seconds  # the shortest comes first
 
-    # One download (`fastest_s`) takes 4 s, and the other 20 s have room for one such wait, but not for two.
+    # One download (`single_host_s`) takes 4 s, and the other 20 s have room for one such wait, but not for two.
     # Measured: 20.0 s, and 44.1 s for the root.
-    assert child_s < scenario.fastest_s + 20
+    assert child_s < scenario.single_host_s + 20
 
 
 @both_releases
@@ -317,7 +317,7 @@ def test_a_silent_root_has_one_successor(run: Run, host: Host) -> None:
 
     At that moment, the successor has got no byte for as long as the old root. The others must not give it up for that.
     """
-    loses_registry = fault_of_root(Mishap.BLOCK, at_s=1, for_s=20)
+    loses_registry = fault_of_root(Mishap.NO_REGISTRY, at_s=1, for_s=20)
     scenario = rollout([host] * 4, loses_registry, image=Image("app", layers=[8 * MB]), uplink=2 * MB)
 
     _root_pull, *childrens_pulls = run(scenario).pulls
@@ -338,7 +338,7 @@ def test_hosts_still_share_a_download_after_two_roots_were_cancelled(run: Run) -
 # -- a slow host must not slow down the hosts that copy from it --
 
 
-def test_a_slow_child(run: Run) -> None:
+def test_the_host_behind_a_slow_child_gets_another_parent(run: Run) -> None:
     """If a host in the middle of a chain becomes slow, the host behind it soon gets another parent."""
     root, middle, last = range(3)
     scenario = Scenario(
@@ -349,14 +349,15 @@ def test_a_slow_child(run: Run) -> None:
             Pull(host=middle, image="app", at_s=0.3),
             Pull(host=last, image="app", at_s=0.6),
         ],
-        faults=[Fault(Mishap.SLOW, at_s=1, for_s=15, host=middle)],
+        faults=[Fault(Mishap.SLOW_LINK, at_s=1, for_s=15, host=middle)],
         uplink=10 * MB,
     )
 
     last_hosts_pull = pull_of(run(scenario), host=last)
 
-    # One download (`fastest_s`) takes 6 s. Measured: 5.5 s, which ends with the root's, and 18.6 s for the middle host.
-    assert last_hosts_pull.seconds < scenario.fastest_s + 1
+    # One download (`single_host_s`) takes 6 s.
+    # Measured: 5.5 s, which ends with the root's, and 18.6 s for the middle host.
+    assert last_hosts_pull.seconds < scenario.single_host_s + 1
 
 
 @both_releases
@@ -395,7 +396,7 @@ def test_children_of_a_slow_root_finish_in_the_promised_time(run: Run) -> None:
     outcome = run(scenario)
 
     # The registry needs 8 s for both children, and the root would need 40 s.
-    assert max(pull_of(outcome, host=child).seconds for child in children) < promised_s(without_s=8)
+    assert max(pull_of(outcome, host=child).seconds for child in children) < promised_s(without_mirrors_s=8)
 
 
 # -- several images at once, and the order of the layers --
@@ -415,10 +416,10 @@ def several_images(hosts: Sequence[Host], *, sizes_mb: Sequence[int], uplink: fl
 @pytest.mark.parametrize(
     ("releases", "sizes_mb"),
     [
-        pytest.param([NEW] * 4, [60, 60], id="two equal images"),
-        pytest.param([NEW] * 3, [24, 72, 18], id="a large image between two small ones"),
-        pytest.param([OLD] * 3, [60, 12, 24], id="containerd 1"),
-        pytest.param([NEW, OLD, NEW], [30, 60], id="mixed releases"),
+        pytest.param([NEW_CONTAINERD] * 4, [60, 60], id="two equal images"),
+        pytest.param([NEW_CONTAINERD] * 3, [24, 72, 18], id="a large image between two small ones"),
+        pytest.param([OLD_CONTAINERD] * 3, [60, 12, 24], id="containerd 1"),
+        pytest.param([NEW_CONTAINERD, OLD_CONTAINERD, NEW_CONTAINERD], [30, 60], id="mixed releases"),
     ],
 )
 def test_images_that_queue_behind_a_thin_uplink_are_still_shared(
@@ -430,10 +431,10 @@ def test_images_that_queue_behind_a_thin_uplink_are_still_shared(
     outcome = run(scenario)
 
     assert outcome.copies < 1.01
-    assert max(outcome.seconds) < scenario.fastest_s + 2
+    assert max(outcome.seconds) < scenario.single_host_s + 2
 
 
-@pytest.mark.parametrize("release", [OLD, NEW])
+@pytest.mark.parametrize("release", [OLD_CONTAINERD, NEW_CONTAINERD])
 def test_waits_for_a_stuck_root_do_not_add_up_over_images(run: Run, release: str) -> None:
     """The root of three images loses the registry.
 
@@ -447,14 +448,14 @@ def test_waits_for_a_stuck_root_do_not_add_up_over_images(run: Run, release: str
         three_images,
         images=[Image("earlier", layers=[12 * MB]), *three_images.images],
         pulls=[shows_registry_speed, *(replace(pull, at_s=pull.at_s + 4) for pull in three_images.pulls)],
-        faults=[Fault(Mishap.BLOCK, at_s=4.5, for_s=25, host=root)],
+        faults=[Fault(Mishap.NO_REGISTRY, at_s=4.5, for_s=25, host=root)],
     )
 
     _earlier_pull, *results = run(scenario).pulls
 
     # A host's link needs 6 s for all three images.
     slowest_child_s = max(result.seconds for result in results if result.pull.host != root)
-    assert slowest_child_s < promised_s(without_s=6)
+    assert slowest_child_s < promised_s(without_mirrors_s=6)
 
 
 def test_a_child_keeps_up_with_a_root_that_begins_with_late_layers(run: Run) -> None:
@@ -464,13 +465,16 @@ def test_a_child_keeps_up_with_a_root_that_begins_with_late_layers(run: Run) -> 
     times, and removed in between.
     """
     root, child = range(2)
-    first_layers_last = ORDERS[11]  # recorded from a real containerd
+    first_layers_last = REAL_LAYER_ORDERS[11]  # recorded from a real containerd
     starts_s = [0, 20, 40]
     pulls = []
     for at_s in starts_s:
         pulls += [Pull(host=root, image="app", at_s=at_s), Pull(host=child, image="app", at_s=at_s + _HEAD_START_S)]
     scenario = Scenario(
-        hosts=[Host(containerd=NEW, link=25 * MB, order=first_layers_last), Host(containerd=OLD, link=25 * MB)],
+        hosts=[
+            Host(containerd=NEW_CONTAINERD, link=25 * MB, layer_order=first_layers_last),
+            Host(containerd=OLD_CONTAINERD, link=25 * MB),
+        ],
         images=[Image("app", layers=[4 * MB] * 18)],
         pulls=pulls,
         faults=[Fault(Mishap.REMOVE, at_s=at_s, for_s=0, host=host) for at_s in (10, 30) for host in (root, child)],
@@ -480,4 +484,4 @@ def test_a_child_keeps_up_with_a_root_that_begins_with_late_layers(run: Run) -> 
     outcome = run(scenario)
 
     assert outcome.copies < 1.01 * len(starts_s)
-    assert max(outcome.seconds) < 1.5 * scenario.fastest_s
+    assert max(outcome.seconds) < 1.5 * scenario.single_host_s

@@ -4,7 +4,7 @@ Each host runs a *mirror*, from which its containerd pulls. One host, the *root*
 registry for all others, unless a *holder* has it already. If a pull is slow, an operator wants to know why, and must
 not be sent to a healthy node. These tests plant a fault, and compare what the API says with what has really happened.
 
-At each of a scenario's `looks_s`, an operator asks each mirror about the whole cluster. Host 1 is called "n1", and
+At each of a scenario's `look_times_s`, an operator asks each mirror about the whole cluster. Host 1 is called "n1", and
 `outcome.seen[at_s, "n1"]` has its response: the state of all `nodes`, the `traffic` figures, the `finished` pulls, and
 the latest `rollout`. The `saved_share` is the share of bytes that did not come from the registry. A slow pull has a
 `cause`, which says in words where its time has gone. Links have 125 MB/s by default, and the registry (`uplink`) 25
@@ -22,9 +22,9 @@ import pytest
 from lab.simulation.pulls import Run
 from lab.simulation.pulls.scenario import (
     MB,
-    NEW,
+    NEW_CONTAINERD,
     NO_DEADLINE,
-    OLD,
+    OLD_CONTAINERD,
     Fault,
     Host,
     Image,
@@ -39,7 +39,7 @@ from lab.simulation.pulls.scenario import (
 # -- the state of the nodes --
 
 #: With these, the other mirrors can't reach the mirror of the broken node, and so must notice the fault.
-_SILENCING_MISHAPS = Mishap.CRASH, Mishap.FREEZE, Mishap.CUT, Mishap.REBOOT
+_SILENCING_MISHAPS = Mishap.CRASH, Mishap.FREEZE, Mishap.NO_NETWORK, Mishap.REBOOT
 
 
 def _unhealthy_nodes(outcome: Outcome, at_s: float, asked: str) -> dict[str, object]:
@@ -64,7 +64,7 @@ def test_only_the_broken_node_is_blamed(run_allowing_failures: Run, mishap: Mish
         images=[Image("app", layers=[MB])],
         pulls=[Pull(host=host, image="app") for host in range(hosts)],
         faults=[fault],
-        looks_s=[*looks_during_s, look_after_s],
+        look_times_s=[*looks_during_s, look_after_s],
     )
 
     outcome = run_allowing_failures(scenario)
@@ -113,22 +113,22 @@ def test_the_figures_outlive_the_mirrors(run_allowing_failures: Run, hosts: int,
     """After two upgrades of all mirrors and the loss of the root, the figures are still those of the registry."""
     restarts = _two_rolling_upgrades(hosts, at_once=at_once, apart_s=apart_s)
     root_is_lost = Fault(Mishap.REBOOT, at_s=restarts[-1].at_s + 12, for_s=60, host=0)
-    looks_s = [root_is_lost.at_s - 6, root_is_lost.at_s + 1, root_is_lost.at_s + 10]
+    look_times_s = [root_is_lost.at_s - 6, root_is_lost.at_s + 1, root_is_lost.at_s + 10]
     scenario = Scenario(
         hosts=[Host()] * hosts,
         images=[Image("app", layers=[5 * MB] * 2)],
         pulls=_rollout_from_host_0(hosts),
         faults=[*restarts, root_is_lost],
-        looks_s=looks_s,
+        look_times_s=look_times_s,
     )
 
     outcome = run_allowing_failures(scenario)
 
-    after_upgrades, while_root_is_silent, after_loss = (outcome.seen[at_s, "n1"] for at_s in looks_s)
+    after_upgrades, while_root_is_silent, after_loss = (outcome.seen[at_s, "n1"] for at_s in look_times_s)
     for seen in after_upgrades, after_loss:
         assert seen["traffic"]["from_registries"] == sum(result.registry_bytes for result in outcome.pulls)
         assert seen["traffic"]["saved_share"] == pytest.approx(1 - outcome.copies / hosts, abs=0.001)
-        assert seen["now_at"] - seen["since_at"] > looks_s[0]  # the figures reach back to the start
+        assert seen["now_at"] - seen["since_at"] > look_times_s[0]  # the figures reach back to the start
 
     assert sorted(pull["node"] for pull in after_upgrades["finished"]) == [f"n{host}" for host in range(hosts)]
     bytes_in_history = sum(period["from_registries"] for period in after_upgrades["history"])
@@ -157,14 +157,14 @@ def test_the_saved_share_is_wrong_only_with_an_incomplete_node(
 ) -> None:
     """All mirrors are upgraded, and then that of n0 is lost for 30 s. Meanwhile, nobody knows what n0 pulls."""
     upgrade = [Fault(Mishap.RESTART, at_s=8 + 6 * host, for_s=4, host=host) for host in range(4)]
-    after_upgrade_s, during_loss_s, after_return_s = looks_s = [40, 60, 90]
+    after_upgrade_s, during_loss_s, after_return_s = look_times_s = [40, 60, 90]
     image_bytes = 5 * MB
     scenario = Scenario(
         hosts=[Host()] * 4,
         images=[Image("app", layers=[image_bytes]), Image("other", layers=[image_bytes])],
         pulls=[*_rollout_from_host_0(4), *unseen_pulls],
         faults=[*upgrade, Fault(loss, at_s=after_upgrade_s + 5, for_s=30, host=0)],
-        looks_s=looks_s,
+        look_times_s=look_times_s,
     )
 
     outcome = run_allowing_failures(scenario)
@@ -173,7 +173,7 @@ def test_the_saved_share_is_wrong_only_with_an_incomplete_node(
     for at_s in during_loss_s, after_return_s:
         error = abs(outcome.seen[at_s, "n1"]["traffic"]["saved_share"] - true_share)
         assert (error < 0.05) is is_share_right
-    assert [outcome.seen[at_s, "n1"]["incomplete_nodes"] for at_s in looks_s] == incomplete_at_each_look
+    assert [outcome.seen[at_s, "n1"]["incomplete_nodes"] for at_s in look_times_s] == incomplete_at_each_look
 
 
 def test_a_restart_right_after_a_pull_keeps_the_pull_listed(run_allowing_failures: Run) -> None:
@@ -183,7 +183,7 @@ def test_a_restart_right_after_a_pull_keeps_the_pull_listed(run_allowing_failure
         images=[Image("app", layers=[MB])],
         pulls=[Pull(host=0, image="app")],
         faults=[Fault(Mishap.RESTART, at_s=1, for_s=1, host=0)],
-        looks_s=[15],
+        look_times_s=[15],
     )
 
     (pull,) = run_allowing_failures(scenario).seen[15, "n1"]["finished"]
@@ -200,7 +200,7 @@ def test_a_restart_during_a_pull_makes_the_node_incomplete(run_allowing_failures
         pulls=[Pull(host=0, image="app")],
         faults=[Fault(mishap, at_s=9, for_s=1, host=0)],
         uplink=2 * MB,
-        looks_s=[30],
+        look_times_s=[30],
     )
 
     seen = run_allowing_failures(scenario).seen[30, "n1"]
@@ -226,7 +226,7 @@ _FROM_A_HOLDER = Scenario(
     hosts=[_WITHOUT_DEADLINE] * 2,
     images=[Image("app", layers=[20 * MB])],
     pulls=[Pull(host=0, image="app"), Pull(host=1, image="app", at_s=15)],
-    looks_s=[45],
+    look_times_s=[45],
 )
 #: n0 is the root, and n1 copies from it. The registry needs 10 s.
 _FROM_A_ROOT = replace(_FROM_A_HOLDER, pulls=_rollout_from_host_0(2), uplink=2 * MB)
@@ -252,7 +252,9 @@ _CAUSES = {
     ),
     "fallback": (
         replace(
-            _FROM_A_HOLDER, hosts=[Host(link=10 * MB), Host()], faults=[Fault(Mishap.SLOW, at_s=14, for_s=60, host=0)]
+            _FROM_A_HOLDER,
+            hosts=[Host(link=10 * MB), Host()],
+            faults=[Fault(Mishap.SLOW_LINK, at_s=14, for_s=60, host=0)],
         ),
         r"^deadline: .* it had received .* from n0\b.* The registry sent .* to n1",
     ),
@@ -295,7 +297,7 @@ def test_the_cause_says_that_the_cluster_resolved_the_tag(run_allowing_failures:
         images=[Image("app", layers=[MB])],
         pulls=[Pull(host=0, image="app", by_tag=True), Pull(host=1, image="app", at_s=15, by_tag=True)],
         registry_faults=[RegistryFault(status=503, at_s=10, for_s=100)],
-        looks_s=[45],
+        look_times_s=[45],
     )
 
     rollout = run_allowing_failures(scenario).seen[45, "n0"]["rollout"]
@@ -316,7 +318,7 @@ def test_a_rollout_names_its_killed_root(run_allowing_failures: Run, for_s: floa
         pulls=[Pull(host=host, image="app", at_s=0.05 * host, by_tag=True) for host in range(3)],
         faults=[Fault(Mishap.CRASH, at_s=3, for_s=for_s, host=0)],
         uplink=1 * MB,
-        looks_s=[35],
+        look_times_s=[35],
     )
 
     rollout = run_allowing_failures(scenario).seen[35, "n1"]["rollout"]
@@ -331,9 +333,9 @@ _PLANTED_MISHAPS = (
     _SLOWER_REGISTRY,
     Mishap.CRASH,
     Mishap.FREEZE,
-    Mishap.CUT,
-    Mishap.BLOCK,
-    Mishap.SLOW,
+    Mishap.NO_NETWORK,
+    Mishap.NO_REGISTRY,
+    Mishap.SLOW_LINK,
     Mishap.REBOOT,
     Mishap.RESTART,
 )
@@ -349,7 +351,9 @@ def _rollout_with_random_fault(rng: Random, mishap: Mishap | None) -> tuple[Scen
 
     Without the fault, each pull takes about 3 s. n0 is the root, or has the image already.
     """
-    host = Host(containerd=rng.choice([OLD, NEW]), link=8 * MB, options=rng.choice([{}, NO_DEADLINE]))
+    host = Host(
+        containerd=rng.choice([OLD_CONTAINERD, NEW_CONTAINERD]), link=8 * MB, options=rng.choice([{}, NO_DEADLINE])
+    )
     hosts = [host] * rng.randint(3, 4)
     images = [Image("old", layers=[5 * MB]), Image("app", layers=rng.choice([[12 * MB], [6 * MB, 5 * MB, MB]]))]
 
@@ -357,7 +361,11 @@ def _rollout_with_random_fault(rng: Random, mishap: Mishap | None) -> tuple[Scen
     first_pull = Pull(host=0, image="app", at_s=rng.choice([3, 10, 10]) if mishap else 10)
     other_pulls = [Pull(host=number, image="app", at_s=rng.uniform(10.05, 10.3)) for number in range(1, len(hosts))]
     scenario = Scenario(
-        hosts=hosts, images=images, pulls=[shows_registry_speed, first_pull, *other_pulls], uplink=5 * MB, looks_s=[70]
+        hosts=hosts,
+        images=images,
+        pulls=[shows_registry_speed, first_pull, *other_pulls],
+        uplink=5 * MB,
+        look_times_s=[70],
     )
 
     broken_host = rng.choice([0, 0, 1])
@@ -392,7 +400,7 @@ def test_a_random_fault_is_named(run_allowing_failures: Run, case: int, seed: in
 
         if mishap and pull["cause"]["kind"] == "slow_registry":
             # A known limit: successors that share the uplink are each too slow to show that the registry was fast.
-            assert mishap is Mishap.BLOCK
+            assert mishap is Mishap.NO_REGISTRY
             assert len(successors) > 1
             assert f"to {culprit}. That download stalled" in cause
 
@@ -404,8 +412,8 @@ def test_a_random_fault_is_named(run_allowing_failures: Run, case: int, seed: in
 @pytest.mark.parametrize(
     ("containerd", "layers", "slowdown", "slow_from_s"),
     [
-        pytest.param(NEW, [2 * MB] * 4, 40, 10.6, id="during the pulls"),
-        pytest.param(OLD, [1 * MB] * 6, 20, 8, id="with layers of one piece"),
+        pytest.param(NEW_CONTAINERD, [2 * MB] * 4, 40, 10.6, id="during the pulls"),
+        pytest.param(OLD_CONTAINERD, [1 * MB] * 6, 20, 8, id="with layers of one piece"),
     ],
 )
 def test_a_slower_registry_is_not_blamed_on_a_root(
@@ -422,7 +430,7 @@ def test_a_slower_registry_is_not_blamed_on_a_root(
         uplink=7 * MB,
         later_uplink=7 * MB / slowdown,
         rollout_at_s=slow_from_s,
-        looks_s=[look_at_s],
+        look_times_s=[look_at_s],
         patience_s=150,
         seed=106,
     )

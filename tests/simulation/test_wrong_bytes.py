@@ -6,8 +6,8 @@ the end, so the children copy wrong bytes too, and all pulls fail. The bad host'
 so the kubelet retries it first, and it would be the root again, for ever. To prevent that, a mirror whose containerd
 has rejected a download *hands over*: it stops sharing that image, and logs a warning.
 
-`Mishap.GARBLE` damages only what a host gets from the registry, and `Mishap.DAMAGE` all that it gets. The log calls
-host 0 "n0". `OLD` and `NEW` are containerd 1.7 and 2.4.
+`Mishap.REGISTRY_CORRUPTS` damages only what a host gets from the registry, and `Mishap.BAD_MEMORY` all that it gets.
+The log calls host 0 "n0". `OLD_CONTAINERD` and `NEW_CONTAINERD` are containerd 1.7 and 2.4.
 """
 
 from collections.abc import Sequence
@@ -19,8 +19,8 @@ from lab.simulation.pulls import Run
 from lab.simulation.pulls.scenario import (
     BACK_OFF_S,
     MB,
-    NEW,
-    OLD,
+    NEW_CONTAINERD,
+    OLD_CONTAINERD,
     Fault,
     Host,
     Image,
@@ -34,7 +34,7 @@ from lab.simulation.pulls.scenario import (
 #: A host that handles rejected bytes as a real containerd does.
 HOST = Host(writes_wrong_bytes=True, deletes_unused_blobs=True)
 #: Its page cache takes the whole layer at once, but containerd stores it only after 20 s.
-SLOW_TO_FSYNC = replace(HOST, disk=1 * MB, cached=20 * MB, waits_for_fsync=True)
+SLOW_TO_FSYNC = replace(HOST, disk_speed=1 * MB, page_cache_bytes=20 * MB, waits_for_fsync=True)
 APP = Image("app", layers=[20 * MB])
 #: Long enough for four attempts.
 BAD_FOR_S = 50
@@ -47,7 +47,7 @@ def rollout(hosts: Sequence[Host], *faults: Fault, image: Image = APP) -> Scenar
 
 
 def garbled_registry(*, host: int) -> Fault:
-    return Fault(Mishap.GARBLE, at_s=0, for_s=BAD_FOR_S, host=host)
+    return Fault(Mishap.REGISTRY_CORRUPTS, at_s=0, for_s=BAD_FOR_S, host=host)
 
 
 def failures_by_host(outcome: Outcome) -> list[int]:
@@ -74,7 +74,7 @@ def hosts_that_hand_over(outcome: Outcome) -> list[str]:
     return [line.split()[1] for line in outcome.log if "containerd did not store its download" in line]
 
 
-@pytest.mark.parametrize("containerd", [OLD, NEW])
+@pytest.mark.parametrize("containerd", [OLD_CONTAINERD, NEW_CONTAINERD])
 @pytest.mark.parametrize("deletes_manifest", [True, False])
 @pytest.mark.parametrize(
     "image",
@@ -86,7 +86,7 @@ def hosts_that_hand_over(outcome: Outcome) -> list[str]:
     ],
     ids=["one layer", "an index", "many layers", "mixed sizes"],
 )
-def test_a_root_gets_wrong_bytes(
+def test_a_root_that_passed_on_wrong_bytes_hands_over(
     run_allowing_failures: Run, image: Image, deletes_manifest: bool, containerd: str
 ) -> None:
     """A root that has passed on wrong bytes hands over, so that the retries of the others work."""
@@ -121,9 +121,9 @@ def test_two_bad_hosts_cost_the_others_at_most_two_attempts(run_allowing_failure
 
 
 @pytest.mark.parametrize("image", [APP, Image("app", layers=[8 * MB] * 5)], ids=["one layer", "many layers"])
-def test_a_parent_damages_what_it_copies(run_allowing_failures: Run, image: Image) -> None:
+def test_only_the_parent_that_damages_bytes_hands_over(run_allowing_failures: Run, image: Image) -> None:
     """A host in the middle of the chain has bad memory. Only that host hands over, and those behind it fail once."""
-    bad_memory = Fault(Mishap.DAMAGE, at_s=0, for_s=BAD_FOR_S, host=1)
+    bad_memory = Fault(Mishap.BAD_MEMORY, at_s=0, for_s=BAD_FOR_S, host=1)
 
     outcome = run_allowing_failures(rollout([HOST] * 4, bad_memory, image=image))
 
@@ -144,7 +144,7 @@ def test_the_healthy_hosts_still_share(run_allowing_failures: Run) -> None:
 
 def test_a_repaired_host_can_be_the_root_again(run_allowing_failures: Run) -> None:
     """Host 0 hands over in the first rollout. All hosts then remove the image, and pull it again at 150 s."""
-    garbles_first_attempt = Fault(Mishap.GARBLE, at_s=0, for_s=5, host=0)
+    garbles_first_attempt = Fault(Mishap.REGISTRY_CORRUPTS, at_s=0, for_s=5, host=0)
     removals = [Fault(Mishap.REMOVE, at_s=40, for_s=1, host=host) for host in range(3)]
     scenario = rollout([HOST] * 3, garbles_first_attempt, *removals)
     later_pulls = [replace(pull, at_s=150 + pull.at_s) for pull in scenario.pulls]

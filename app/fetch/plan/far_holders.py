@@ -3,7 +3,7 @@
 Traffic between zones costs money. If 100 nodes of zone A need a layer that only zone B has, one of them should copy it
 across the border, and the other 99 from that one. The coordinator arranges this. So a request normally holds its far
 holders back, and only names one of them to the coordinator, which may then assign it as the parent.
-Case: `test_a_holder_in_another_zone`.
+Case: `test_a_far_holders_layer_enters_the_zone_only_once`.
 
 The rule covers only `Searched.holders`. If a search finds none, a peer whose probe has failed, or was answered with
 "busy", joins the queue whatever its zone is.
@@ -39,7 +39,7 @@ class FarHolders:
             return False
 
         # For small content, the coordinator costs more than it saves. An unknown size counts as small.
-        # Case: `test_small_layers_from_another_zone`.
+        # Case: `test_small_layers_come_straight_from_a_far_holder`.
         if self._context.content_size <= SMALL_BYTES:
             return False
 
@@ -51,7 +51,7 @@ class FarHolders:
 
     def release_if_one_is_unresponsive(self) -> list[RemoteSource]:
         # Only a queued holder can be dropped. If a dead one stayed here, we would keep naming it to the coordinator,
-        # which would keep assigning it as the parent. Case: `test_the_only_holder_is_killed_in_another_zone`.
+        # which would keep assigning it as the parent. Case: `test_a_client_leaves_a_dead_far_holder_for_the_registry`.
         if any(self._health.state(holder.name) is PeerState.UNRESPONSIVE for holder in self._held_back):
             return self._release_all()
         return []
@@ -62,7 +62,7 @@ class FarHolders:
 
     def release_after_failure(self) -> list[RemoteSource]:
         # A holder has failed and was not just busy, or a source was dropped. The pull could now stall, which is worse
-        # than the cost of the traffic. Case: `test_the_near_holder_freezes`.
+        # than the cost of the traffic. Case: `test_a_far_holder_replaces_a_frozen_near_one`.
         return self._release_all()
 
     def _release_all(self) -> list[RemoteSource]:

@@ -83,7 +83,7 @@ class Patience:
     def forgive_time_if_busy_with_us(self, holder: RemoteSource) -> None:
         # If the holder is busy sending another layer to this very node, no time is lost, for any holder. Otherwise a
         # layer would go to the registry only because the layer before it takes long.
-        # Case: `test_the_own_download_has_the_upload_slot`.
+        # Case: `test_a_client_waits_behind_its_own_download`.
         if self.is_busy(holder) and self._health.is_delivering(holder.name):
             self._lost_since = self._context.now
 
@@ -106,7 +106,7 @@ class Patience:
         """Return the time limit of a holder's turn when there is no better choice."""
         # Wait as long again as we have lost already, or a holder on a congested link could never respond in time. But
         # don't wait beyond the moment at which it is hopeless. If that is after 20 s, a turn gets 8 s after 8 lost
-        # seconds, and only 4 s after 16. Case: `test_a_congested_holder`.
+        # seconds, and only 4 s after 16. Case: `test_without_a_registry_patience_grows_for_a_congested_holder`.
         lost_s = self._lost_s
         growing_timeout_s = min(lost_s, UNRESPONSIVE_TIMEOUT_S - lost_s)
 
@@ -141,7 +141,7 @@ class Patience:
 
         # Give up a holder that is known to be unreachable, or it would delay each layer anew. Keep it only if the
         # registry is down, or for a short time while the registry's state is unknown.
-        # Case: `test_holders_behind_a_firewall`.
+        # Case: `test_unreachable_holders_are_not_awaited_for_each_layer`.
         if health.state(holder.name) is PeerState.UNRESPONSIVE and not is_body_open:
             if context.registry_has_failed:
                 return False
@@ -149,5 +149,5 @@ class Patience:
             return was_lost_long_ago or context.check_registry_works()
 
         # A lookup has no deadline that would end the wait for a slow holder. So give that holder up at once if the
-        # registry works. Case: `test_a_frozen_holder_of_the_manifest`.
+        # registry works. Case: `test_a_head_request_soon_gives_up_a_frozen_holder`.
         return self._request.is_lookup and self.is_slow(holder) and context.check_registry_works()

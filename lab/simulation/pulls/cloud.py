@@ -3,7 +3,7 @@
 A cloud's registry is backed by an object store, which can feed all nodes at once. A pod there also waits for the node's
 disk and for the unpacking, which Rykte can't speed up. So these scenarios model both, and measure when pods can start:
 
-    rollout = CloudRollout(hosts=[USUAL] * 50, layers_mb=WEB_MB)
+    rollout = CloudRollout(hosts=[USUAL_HOST] * 50, layers_mb=WEB_APP_LAYERS_MB)
     pod_starts = rollout.measured(simulator.run(rollout.scenario()))
 
 Speeds are in bytes per second. docs/explanation/fleets.md says which of these figures are published, and which guessed.
@@ -15,30 +15,37 @@ from random import Random
 from statistics import median
 
 from lab.simulation.pulls.fleet import FleetScenario
-from lab.simulation.pulls.scenario import MB, NEW, Fault, Host, Image, Mishap, Outcome, Pull, Scenario
+from lab.simulation.pulls.scenario import MB, NEW_CONTAINERD, Fault, Host, Image, Mishap, Outcome, Pull, Scenario
 
 GBIT = 125 * MB
 #: A machine with 10 Gbit/s, a default network disk of 125 MiB/s, and Go's gzip.
-USUAL = Host(NEW, link=10 * GBIT, disk=131 * MB, cached=800 * MB, unpack_rate=90 * MB, waits_for_fsync=True)
+USUAL_HOST = Host(
+    NEW_CONTAINERD,
+    link=10 * GBIT,
+    disk_speed=131 * MB,
+    page_cache_bytes=800 * MB,
+    unpack_rate=90 * MB,
+    waits_for_fsync=True,
+)
 #: The same with a local NVMe disk, and igzip.
-NVME = replace(USUAL, disk=1000 * MB, cached=4000 * MB, unpack_rate=250 * MB)
+NVME_HOST = replace(USUAL_HOST, disk_speed=1000 * MB, page_cache_bytes=4000 * MB, unpack_rate=250 * MB)
 #: A small machine that has used up its credits for bursts.
-THIN = replace(USUAL, link=0.75 * GBIT)
+THIN_LINK_HOST = replace(USUAL_HOST, link=0.75 * GBIT)
 #: The layers of three images, in MB: a web application of 100 MB, and images of 1 GB and 10 GB.
-WEB_MB = 29, 3, 12, 0.5, 40, 0.002, 14, 1.5
-GB_MB = 30, 120, 15, 450, 0.3, 260, 100, 25
-TEN_GB_MB = 30, 60, 1400, 0.01, 2600, 700, 3900, 1100, 200, 10
+WEB_APP_LAYERS_MB = 29, 3, 12, 0.5, 40, 0.002, 14, 1.5
+ONE_GB_LAYERS_MB = 30, 120, 15, 450, 0.3, 260, 100, 25
+TEN_GB_LAYERS_MB = 30, 60, 1400, 0.01, 2600, 700, 3900, 1100, 200, 10
 
 _ZONES = 3
 #: The speed of one connection to the registry's object store.
-_STREAM = 90 * MB
+_CONNECTION_SPEED = 90 * MB
 _FIRST_BYTE_S = 0.05
 #: The speed of all these connections together, which is practically unlimited.
 _UPLINK = 4000 * GBIT
 #: The sockets have buffers for this speed. Those for the full 10 Gbit/s would swallow whole layers.
-_BUFFERED_FOR = 200 * MB
+_SOCKET_BUFFER_SPEED = 200 * MB
 #: A new node first pulls the images of the cluster's agents, and its first workload a few seconds later.
-_AGENTS_MB = {"cni": (30, 12), "proxy": (25, 3), "logs": (40, 20, 0.2)}
+_AGENT_LAYERS_MB = {"cni": (30, 12), "proxy": (25, 3), "logs": (40, 20, 0.2)}
 _WORKLOAD_DELAY_S = 5.0
 
 #: Rykte compares other nodes with the registry's speed, which a real cluster knows from earlier pulls. So the last host
@@ -54,7 +61,7 @@ _EARLIEST_ROLLOUT_AT_S = 12.0
 class PodStarts:
     """What was measured in one rollout."""
 
-    #: How often the registry has sent the images.
+    #: How many times the registry has sent the images.
     copies: float
     #: The time until the pod can start: on the median node, and on the slowest one.
     median_s: float
@@ -62,30 +69,37 @@ class PodStarts:
 
 
 @dataclass(frozen=True)
+class PowerLoss:
+    """A host vanishes `after_s` into the rollout."""
+
+    host: int
+    after_s: float
+
+
+@dataclass(frozen=True)
 class CloudRollout:
     """Builds the scenario of a rollout, and measures its outcome."""
 
     hosts: Sequence[Host]
-    layers_mb: Sequence[float] = GB_MB
-    #: So many of the first hosts have the image already. The next host begins to pull before all others.
-    holders: int = 0
+    layers_mb: Sequence[float] = ONE_GB_LAYERS_MB
+    #: The hosts 0, 1, ... up to this count have the image already. The next host begins to pull before all others.
+    holder_count: int = 0
     #: The hosts of one wave begin within this time. A rolling update has several waves.
     spread_s: float = 1.0
     waves: int = 1
     #: The pulling hosts have just joined, so they need the images of the cluster's agents too.
-    are_new: bool = False
-    #: The number of a host that loses its power, and the seconds after the rollout's start.
-    vanishes: tuple[int, float] | None = None
+    has_new_hosts: bool = False
+    power_loss: PowerLoss | None = None
     seed: int = 0
 
     def scenario(self) -> Scenario:
-        layers_mb = {**_AGENTS_MB, "app": self.layers_mb} if self.are_new else {"app": self.layers_mb}
+        layers_mb = {**_AGENT_LAYERS_MB, "app": self.layers_mb} if self.has_new_hosts else {"app": self.layers_mb}
         images = [Image(name, [round(mb * MB) for mb in sizes], has_index=True) for name, sizes in layers_mb.items()]
         pulls = [Pull(host=len(self.hosts) - 1, image=_EARLIER_IMAGE.name, by_tag=True)]
 
         rollout_at_s = _EARLIEST_ROLLOUT_AT_S
-        if self.holders:
-            for host in range(self.holders):
+        if self.holder_count:
+            for host in range(self.holder_count):
                 pulls += [Pull(host, image.name, _HOLDERS_PULL_AT_S, by_tag=True) for image in images]
             # That is ample time for them: 25 s, and a further second for each 25 MB.
             total_mb = sum(map(sum, layers_mb.values()))
@@ -93,7 +107,7 @@ class CloudRollout:
 
         for host, start_s in self._start_times_s().items():
             for image in images:
-                delay_s = _WORKLOAD_DELAY_S if self.are_new and image.name == "app" else 0.0
+                delay_s = _WORKLOAD_DELAY_S if self.has_new_hosts and image.name == "app" else 0.0
                 pulls.append(Pull(host, image.name, rollout_at_s + start_s + delay_s, by_tag=True))
 
         settings = {
@@ -104,26 +118,27 @@ class CloudRollout:
             "images": [_EARLIER_IMAGE, *images],
             "pulls": pulls,
             "uplink": _UPLINK,
-            "stream": _STREAM,
+            "connection_speed": _CONNECTION_SPEED,
             "first_byte_s": _FIRST_BYTE_S,
             "rollout_at_s": rollout_at_s,
             "patience_s": 900,
             "seed": self.seed,
         }
-        if self.vanishes is None:
-            return FleetScenario(**settings, buffered_for=_BUFFERED_FOR)
+        if self.power_loss is None:
+            return FleetScenario(**settings, socket_buffer_speed=_SOCKET_BUFFER_SPEED)
 
         # In a `FleetScenario`, the other hosts would never notice that one is gone. So this needs the full simulation.
-        lost_host, after_s = self.vanishes
-        power_loss = Fault(Mishap.REBOOT, at_s=rollout_at_s + after_s, for_s=60.0, host=lost_host)
-        return Scenario(**settings, faults=[power_loss])
+        reboot = Fault(
+            Mishap.REBOOT, at_s=rollout_at_s + self.power_loss.after_s, for_s=60.0, host=self.power_loss.host
+        )
+        return Scenario(**settings, faults=[reboot])
 
     def measured(self, outcome: Outcome) -> PodStarts:
         """Return the figures of the hosts that stay. Raises `AssertionError` after a failure."""
         failures = [*outcome.errors, *(failure for result in outcome.pulls for failure in result.failures)]
         assert not failures, failures[:3]
 
-        lost_host = self.vanishes[0] if self.vanishes else None
+        lost_host = self.power_loss.host if self.power_loss else None
         in_rollout = [result for result in outcome.pulls if result.pull.at_s >= outcome.scenario.rollout_at_s]
         results = [result for result in in_rollout if result.pull.host != lost_host]
 
@@ -137,7 +152,7 @@ class CloudRollout:
     def _start_times_s(self) -> dict[int, float]:
         """Return when each pulling host begins, counted from the start of the rollout."""
         rng = Random(self.seed)
-        pulling_hosts = range(self.holders, len(self.hosts))
+        pulling_hosts = range(self.holder_count, len(self.hosts))
         wave_interval_s = 5 + sum(self.layers_mb) / 40  # a wave gets 5 s, and a further second for each 40 MB
 
         # The first host has a head start of at least 50 ms, so a test knows which host downloads for all others.

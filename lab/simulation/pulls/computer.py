@@ -72,7 +72,7 @@ class Computer:
         self.machine = Machine(
             address=_address(number),
             link=host.link,
-            receives=host.receives,
+            receive_speed=host.receive_speed,
             zone=host.options.get("zone", ""),
             latency_s=host.latency_s,
             has_firewall=host.has_firewall,
@@ -98,8 +98,8 @@ class Computer:
         #: A host has one fault at a time.
         self.fault_lock = Slots()
         self._start_mirror()
-        if host.wavers:
-            self._waver(host.wavers, Random(world.rng.random()))
+        if host.max_speed_loss:
+            self._waver(host.max_speed_loss, Random(world.rng.random()))
 
     def _mirror_config(self, host: Host, folder: Path, certs_dir: Path) -> Config:
         world = self._world
@@ -219,15 +219,15 @@ class Computer:
             Mishap.RESTART: [self._mirror_stopped],
             Mishap.CRASH: [self._mirror_killed],
             Mishap.FREEZE: [self._mirror_frozen],
-            Mishap.CUT: [self._network_cut],
-            Mishap.BLOCK: [self._registry_unreachable],
-            Mishap.REFUSE: [self._refused_by_registry],
-            Mishap.LIE: [self._sending_wrong_bytes],
-            Mishap.GARBLE: [partial(self._receiving_wrong_bytes, {registry.ADDRESS})],
-            Mishap.DAMAGE: [partial(self._receiving_wrong_bytes, {registry.ADDRESS, MIRROR})],
-            Mishap.SLOW: [partial(self._link_slowed, factor=10)],
-            Mishap.CRAWL: [partial(self._link_slowed, factor=100)],
-            Mishap.QUEUE: [self._latency_raised],
+            Mishap.NO_NETWORK: [self._network_cut],
+            Mishap.NO_REGISTRY: [self._registry_unreachable],
+            Mishap.REGISTRY_REFUSES: [self._refused_by_registry],
+            Mishap.MIRROR_CORRUPTS: [self._sending_wrong_bytes],
+            Mishap.REGISTRY_CORRUPTS: [partial(self._receiving_wrong_bytes, {registry.ADDRESS})],
+            Mishap.BAD_MEMORY: [partial(self._receiving_wrong_bytes, {registry.ADDRESS, MIRROR})],
+            Mishap.SLOW_LINK: [partial(self._link_slowed, factor=10)],
+            Mishap.VERY_SLOW_LINK: [partial(self._link_slowed, factor=100)],
+            Mishap.FULL_QUEUE: [self._latency_raised],
             Mishap.CANCEL: [self._pulls_cancelled],
             Mishap.REBOOT: [self._pulls_cancelled, self._mirror_killed, self._network_cut, self._containerd_restarted],
             Mishap.REMOVE: [self._images_removed],
@@ -313,12 +313,12 @@ class Computer:
     @contextmanager
     def _link_slowed(self, factor: int) -> Iterator[None]:
         link = self.machine.link
-        receives = self.machine.receives or link
+        receive_speed = self.machine.receive_speed or link
         self.machine.link = link / factor
-        self.machine.receives = receives / factor
+        self.machine.receive_speed = receive_speed / factor
         yield
         self.machine.link = link
-        self.machine.receives = receives
+        self.machine.receive_speed = receive_speed
 
     @contextmanager
     def _latency_raised(self) -> Iterator[None]:

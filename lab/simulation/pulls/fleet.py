@@ -18,16 +18,27 @@ from math import inf
 from random import Random
 
 from app.peers.cells import MAX_CELL_NODES
-from lab.simulation.pulls.scenario import MB, NEW, Fault, Host, Image, Mishap, Outcome, Pull, PullResult, Scenario
+from lab.simulation.pulls.scenario import (
+    MB,
+    NEW_CONTAINERD,
+    Fault,
+    Host,
+    Image,
+    Mishap,
+    Outcome,
+    Pull,
+    PullResult,
+    Scenario,
+)
 
-#: The pulls of `Fleet.first` begin at this interval.
+#: The pulls of `Fleet.first_to_start` begin at this interval.
 _FIRST_PULLS_INTERVAL_S = 0.2
 #: Mirrors compare each other's speed with the registry's, which a real cluster knows from earlier pulls. So one host
 #: pulls another image first, and nothing else happens until this time.
 _WARM_UP_S = 6.0
 #: That host needs this long for each of the earlier image's two layers.
 _WARM_UP_LAYER_S = 0.8
-#: With `Fleet.is_held`, the rollout begins this long after the first node should have its images.
+#: With `Fleet.has_holder`, the rollout begins this long after the first node should have its images.
 _PAUSE_AFTER_HOLDER_S = 12
 
 
@@ -36,9 +47,9 @@ class FleetScenario(Scenario):
     """A scenario for a `FleetWorld`, which simplifies the gossip, and charges CPU time for requests."""
 
     #: Limits the sockets' buffers to what this speed needs. Those for 10 Gbit/s would swallow whole layers.
-    buffered_for: float = inf
+    socket_buffer_speed: float = inf
     #: Each host stands for this many nodes; see `load.py`.
-    weight: float = 1.0
+    nodes_per_host: float = 1.0
     #: All mirrors know of all images that were pulled before this time, as in a cluster that has run for long.
     synchronised_at_s: float = 0.0
 
@@ -47,15 +58,15 @@ class FleetScenario(Scenario):
 class Rollout:
     """What was measured in one rollout."""
 
-    #: How often the registry has sent the image.
+    #: How many times the registry has sent the image.
     copies: float
-    #: How often the image has crossed the border of a zone. With several rollouts, this is the mean of all.
-    crossed: float
+    #: How many times the image has crossed the border of a zone. With several rollouts, this is the mean of all.
+    zone_crossings: float
     #: The longest pull, and the longest pull of a host that has full speed and no fault.
     last_s: float
     last_fast_s: float
     #: For comparison: the time of a single download from the registry.
-    alone_s: float
+    single_download_s: float
 
 
 @dataclass(frozen=True)
@@ -64,26 +75,26 @@ class Fleet:
 
     nodes: int
     layers_mb: Sequence[float] = (150, 80, 40, 20, 10)
-    #: The speed of each node's link, in each direction.
-    sends: float = 125 * MB
-    receives: float = 125 * MB
+    #: The link of each node.
+    send_speed: float = 125 * MB
+    receive_speed: float = 125 * MB
     #: The speed of the registry, which all nodes share.
     uplink: float = 125 * MB
     zones: int = 1
-    #: Each tenth node (5, 15, 25, ...) has this share of the usual speed.
-    tenth: float = 1.0
+    #: Each tenth node (5, 15, 25, ...) is slow: it has this share of the usual speed.
+    slow_node_speed_share: float = 1.0
     #: The last node receives this many times as fast as the others.
-    larger: float = 1.0
+    last_node_speedup: float = 1.0
     #: In the rollouts, the registry has this share of `uplink`.
-    registry_share: float = 1.0
+    registry_speed_share: float = 1.0
     #: The number of rollouts, which follow each other. Each has a new image.
     rollouts: int = 1
     #: Whether the first node has the images already, so that the others need no registry.
-    is_held: bool = False
+    has_holder: bool = False
     #: These nodes begin first, in this order. So the first one is the root, and the first of each other zone brings the
     #: image into that zone.
-    first: Sequence[int] = ()
-    containerd: str = NEW
+    first_to_start: Sequence[int] = ()
+    containerd: str = NEW_CONTAINERD
     by_tag: bool = True
     #: Their times count from the start of the first rollout. The gossip does not notice them.
     faults: Sequence[Fault] = ()
@@ -93,7 +104,7 @@ class Fleet:
     #: If this is set, only so many hosts are simulated, and together they stand for all `nodes`.
     stand_ins: int = 0
     #: A large cluster is divided into *cells* of this many nodes, each of which fetches a blob from outside only once.
-    cell_nodes: float = MAX_CELL_NODES
+    nodes_per_cell: float = MAX_CELL_NODES
 
     @property
     def hosts(self) -> int:
@@ -101,20 +112,19 @@ class Fleet:
         return self.stand_ins or self.nodes
 
     @property
-    def size(self) -> float:
-        """The bytes of one image."""
+    def image_bytes(self) -> float:
         return sum(self.layers_mb) * MB
 
     @property
-    def alone_s(self) -> float:
+    def single_download_s(self) -> float:
         """How long a single node needs to download the image from the registry."""
-        return self.size / min(self.receives, self.uplink * self.registry_share)
+        return self.image_bytes / min(self.receive_speed, self.uplink * self.registry_speed_share)
 
     @property
-    def without_s(self) -> float:
+    def without_mirrors_s(self) -> float:
         """How long a rollout takes at least without mirrors."""
-        slowest_link_s = self.size / self.receives / self.tenth
-        shared_uplink_s = self.nodes * self.size / self.uplink / self.registry_share
+        slowest_link_s = self.image_bytes / self.receive_speed / self.slow_node_speed_share
+        shared_uplink_s = self.nodes * self.image_bytes / self.uplink / self.registry_speed_share
         return max(slowest_link_s, shared_uplink_s)
 
     def scenario(self) -> FleetScenario:
@@ -122,18 +132,18 @@ class Fleet:
         layers = [round(size_mb * MB) for size_mb in self.layers_mb]
         images = [Image(f"app{self.seed}-{number}", layers) for number in range(self.rollouts)]
 
-        last_hosts_speed = min(self.larger * self.receives, self.uplink)
+        last_hosts_speed = min(self.last_node_speedup * self.receive_speed, self.uplink)
         earlier = Image("earlier", layers=[round(_WARM_UP_LAYER_S * last_hosts_speed)] * 2)
         pulls = [Pull(host=self.hosts - 1, image=earlier.name, by_tag=True)]
 
         first_rollout_at_s = _WARM_UP_S
         pulling_hosts = range(self.hosts)
-        if self.is_held:
+        if self.has_holder:
             pulls += [Pull(host=0, image=image.name, at_s=_WARM_UP_S, by_tag=True) for image in images]
-            first_rollout_at_s += self.rollouts * self.alone_s + _PAUSE_AFTER_HOLDER_S
+            first_rollout_at_s += self.rollouts * self.single_download_s + _PAUSE_AFTER_HOLDER_S
             pulling_hosts = range(1, self.hosts)
 
-        rollout_interval_s = 4 * self.alone_s + 10  # enough for one rollout to end before the next
+        rollout_interval_s = 4 * self.single_download_s + 10  # enough for one rollout to end before the next
         for number, image in enumerate(images):
             rollout_at_s = first_rollout_at_s + number * rollout_interval_s
             for host in pulling_hosts:
@@ -146,10 +156,10 @@ class Fleet:
             faults=[replace(fault, at_s=first_rollout_at_s + fault.at_s) for fault in self.faults],
             uplink=self.uplink,
             seed=self.seed,
-            later_uplink=self.uplink * self.registry_share,
+            later_uplink=self.uplink * self.registry_speed_share,
             rollout_at_s=first_rollout_at_s,
-            weight=self.nodes / self.hosts,
-            cell_hosts=self.cell_nodes * self.hosts / self.nodes,
+            nodes_per_host=self.nodes / self.hosts,
+            hosts_per_cell=self.nodes_per_cell * self.hosts / self.nodes,
         )
 
     def measured(self, outcome: Outcome) -> list[Rollout]:
@@ -171,24 +181,24 @@ class Fleet:
         rebooted = {fault.host for fault in self.faults if fault.mishap is Mishap.REBOOT}
         registry_bytes = sum(result.registry_bytes for result in results if result.pull.host not in rebooted)
         return Rollout(
-            copies=registry_bytes / self.size,
-            crossed=outcome.crossed_bytes / self.size / self.rollouts,
+            copies=registry_bytes / self.image_bytes,
+            zone_crossings=outcome.cross_zone_bytes / self.image_bytes / self.rollouts,
             last_s=max(result.seconds for result in results),
             last_fast_s=max(result.seconds for result in results if self._is_fast(result.pull.host)),
-            alone_s=self.alone_s,
+            single_download_s=self.single_download_s,
         )
 
     def _start_s(self, number: int, rng: Random) -> float:
         """Return when this host begins to pull, counted from the start of the rollout."""
-        if number in self.first:
-            return _FIRST_PULLS_INTERVAL_S * self.first.index(number)
-        return rng.uniform(_FIRST_PULLS_INTERVAL_S * len(self.first), self.spread_s)
+        if number in self.first_to_start:
+            return _FIRST_PULLS_INTERVAL_S * self.first_to_start.index(number)
+        return rng.uniform(_FIRST_PULLS_INTERVAL_S * len(self.first_to_start), self.spread_s)
 
     def _is_fast(self, number: int) -> bool:
         return self._speed_share(number) == 1 and all(fault.host != number for fault in self.faults)
 
     def _speed_share(self, number: int) -> float:
-        return self.tenth if number % 10 == 5 else 1.0
+        return self.slow_node_speed_share if number % 10 == 5 else 1.0
 
     def _host(self, number: int) -> Host:
         options = {"bootstrap_peers": "10.0.0.1"}  # all join through host 0
@@ -196,5 +206,10 @@ class Fleet:
             options["zone"] = f"zone{number % self.zones}"
 
         share = self._speed_share(number)
-        larger = self.larger if number == self.hosts - 1 else 1.0
-        return Host(self.containerd, link=share * self.sends, receives=share * larger * self.receives, options=options)
+        speedup = self.last_node_speedup if number == self.hosts - 1 else 1.0
+        return Host(
+            self.containerd,
+            link=share * self.send_speed,
+            receive_speed=share * speedup * self.receive_speed,
+            options=options,
+        )

@@ -56,12 +56,12 @@ class FleetWorld(World):
         self.engine = _CalmEngine
         Config.encrypts_gossip = True
 
-        fastest_link = max(host.receives or host.link for host in scenario.hosts)
-        network.allow_speed(min(scenario.buffered_for, fastest_link))
+        fastest_link = max(host.receive_speed or host.link for host in scenario.hosts)
+        network.allow_speed(min(scenario.socket_buffer_speed, fastest_link))
 
         # The product divides a cluster only if it has more nodes than two cells.
-        has_cells = len(scenario.hosts) > 2 * (scenario.cell_hosts or inf)
-        stand_ins = StandIns(scenario.weight, has_cells=has_cells)
+        has_cells = len(scenario.hosts) > 2 * (scenario.hosts_per_cell or inf)
+        stand_ins = StandIns(scenario.nodes_per_host, has_cells=has_cells)
         stand_ins.install()
         self.listen = partial(LoadedListener, stand_ins)
 

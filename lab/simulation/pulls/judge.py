@@ -97,7 +97,7 @@ def judge_outcome(outcome: Outcome, baseline: Outcome) -> Judgement:
 def _failed_pulls(outcome: Outcome, baseline: Outcome) -> Iterator[str]:
     """Yield a message for each pull that has failed more often than in the baseline, and has no excuse."""
     # containerd notices wrong bytes only at the end of a layer, so each mirror that sends some may cost one attempt.
-    lying_mirrors = sum(fault.mishap is Mishap.LIE for fault in outcome.scenario.faults)
+    lying_mirrors = sum(fault.mishap is Mishap.MIRROR_CORRUPTS for fault in outcome.scenario.faults)
 
     for result, baseline_result in zip(outcome.pulls, baseline.pulls, strict=True):
         offline_failures = _count_offline_failures(outcome, result, baseline_result)
@@ -113,7 +113,7 @@ def _count_offline_failures(outcome: Outcome, result: PullResult, baseline_resul
     With them, it would end at 5.01 s, so it is repeated after the reboot, and fails. That is bad luck, and no defect.
     """
     baseline_end_s = baseline_result.pull.at_s + baseline_result.seconds
-    cuts = outcome.faults_of(result.pull.host, mishaps=[Mishap.CUT])
+    cuts = outcome.faults_of(result.pull.host, mishaps=[Mishap.NO_NETWORK])
     later_cuts = [cut for cut in cuts if cut.from_s > baseline_end_s]
 
     failed_attempts = [attempt for attempt in result.attempts if attempt.ending is Ending.FAILED]
@@ -130,14 +130,14 @@ def _judge_promise(outcome: Outcome, baseline: Outcome, judgement: Judgement) ->
 
     for result in _pulls_with_promise(outcome):
         competitors = [other for other in baseline_results if abs(other.pull.at_s - result.pull.at_s) <= _TOGETHER_S]
-        max_s = promised_s(without_s=max(other.seconds for other in competitors))
+        max_s = promised_s(without_mirrors_s=max(other.seconds for other in competitors))
         if result.seconds <= max_s:
             continue
 
         # The pull may also have queued behind a much earlier one. So only the baseline's slowest pull of all is a safe
         # measure for a failure.
         slowest_baseline_s = max(other.seconds for other in baseline_results)
-        is_far_too_slow = result.seconds > _GROSS_FACTOR * promised_s(without_s=slowest_baseline_s)
+        is_far_too_slow = result.seconds > _GROSS_FACTOR * promised_s(without_mirrors_s=slowest_baseline_s)
         is_excused = _has_lost_deadline_to_wrong_secret(outcome, result.pull.host)
 
         text = f"{result.pull} takes {result.seconds:.1f} s, the promise is {max_s:.1f} s"
@@ -203,8 +203,8 @@ def _max_download_s(scenario: Scenario) -> float:
 
     # A healthy cluster may take twice as long as a single download. Any other must only keep up with separate ones.
     if is_healthy:
-        return 2 * scenario.fastest_s + _HEALTHY_MARGIN_S
-    return scenario.slowest_s + _HINDERED_MARGIN_S
+        return 2 * scenario.single_host_s + _HEALTHY_MARGIN_S
+    return scenario.one_by_one_s + _HINDERED_MARGIN_S
 
 
 # -- Without faults, the registry sends each layer once --

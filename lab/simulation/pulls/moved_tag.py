@@ -73,8 +73,8 @@ class MovedTag:
             registry_faults=[RegistryFault(status=503, at_s=_OUTAGE_AT_S, for_s=_OUTAGE_S)],
             patience_s=100,
             # With stand-ins, the cells into which Rykte divides a large cluster shrink, so that their number stays.
-            weight=self.nodes / self.hosts,
-            cell_hosts=MAX_CELL_NODES * self.hosts / self.nodes,
+            nodes_per_host=self.nodes / self.hosts,
+            hosts_per_cell=MAX_CELL_NODES * self.hosts / self.nodes,
             synchronised_at_s=_MOVED_AT_S,
         )
 

@@ -52,11 +52,11 @@ class Machine:
     #: The bytes per second that it can send.
     link: float
     #: The bytes per second that it can receive, if that is not `link`.
-    receives: float | None = None
+    receive_speed: float | None = None
     zone: str = ""
     latency_s: float = 0.0002
     #: The highest speed at which it sends on one connection.
-    stream: float = inf
+    connection_speed: float = inf
     #: The share of its speed that the link has at the moment.
     quality: float = 1.0
     #: It has no network at all.
@@ -79,7 +79,7 @@ class Machine:
 
     def rate(self, direction: str) -> float:
         """Return the present bytes per second in a direction, which is "in" or "out"."""
-        full_rate = self.link if direction == "out" else self.receives or self.link
+        full_rate = self.link if direction == "out" else self.receive_speed or self.link
         return self.quality * full_rate
 
     def reaches(self, other: "Machine") -> bool:
@@ -275,7 +275,7 @@ class Endpoint:
 
         moved_bytes = peer.arrived.put(self.unsent.take(min(max_bytes, self.movable_bytes())))
         if self.machine.zone and peer.machine.zone not in ("", self.machine.zone):
-            NETWORK.crossed_bytes += moved_bytes
+            NETWORK.cross_zone_bytes += moved_bytes
 
         if not self.unsent.size:
             if self.sends_fin and not peer.error:
@@ -293,7 +293,7 @@ class Network:
         #: The endpoints that have something to send to another machine.
         self.senders: dict[Endpoint, None] = {}
         #: What machines have sent to other zones.
-        self.crossed_bytes = 0
+        self.cross_zone_bytes = 0
         self._is_running = False
 
     def add(self, sender: Endpoint) -> None:
@@ -327,7 +327,9 @@ class Network:
             for links in links_of.values()
             for machine, direction in links
         }
-        wanted = {sender: int(min(sender.movable_bytes(), _STEP_S * sender.machine.stream)) for sender in links_of}
+        wanted = {
+            sender: int(min(sender.movable_bytes(), _STEP_S * sender.machine.connection_speed)) for sender in links_of
+        }
         granted = dict.fromkeys(links_of, 0)
 
         for _ in range(_ROUNDS):

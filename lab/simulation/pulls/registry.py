@@ -155,7 +155,7 @@ class Registry:
         self._cached: set[str] | None = None
         self._needs_login = scenario.needs_login
         self._first_byte_s = scenario.first_byte_s
-        self.machine = Machine(ADDRESS[0], scenario.uplink, latency_s=0.005, stream=scenario.stream)
+        self.machine = Machine(ADDRESS[0], scenario.uplink, latency_s=0.005, connection_speed=scenario.connection_speed)
         Process("registry", self.machine).spawn(self._accept)
 
     def push(self, image: Image) -> None:

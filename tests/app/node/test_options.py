@@ -376,7 +376,7 @@ PULLS_BEFORE_AND_DURING_FAULT = [Pull(host=0, image="app", by_tag=True), Pull(ho
 def _inspect_after_pull(simulate: Simulate, options: Options) -> Any:
     """Return the status and the doctor's result of a node that has pulled an image."""
     hosts = [Host(options=options, discards_layers=True)]
-    outcome = simulate(Scenario(hosts, [SMALL_IMAGE], [Pull(host=0, image="app", by_tag=True)], looks_s=[5]))
+    outcome = simulate(Scenario(hosts, [SMALL_IMAGE], [Pull(host=0, image="app", by_tag=True)], look_times_s=[5]))
     return outcome.inspected[5, "n0"]
 
 
@@ -402,7 +402,7 @@ def copies_from_registry(simulate: Simulate, options: Options) -> int:
 
 def leaves_slow_peer_for_registry(simulate: Simulate, options: Options) -> bool:
     """Return whether the second node turns to the registry, when its peer would need 20 s to send the image."""
-    slow_sender = Host(options=options, link=MB / 2, receives=125 * MB)
+    slow_sender = Host(options=options, link=MB / 2, receive_speed=125 * MB)
     pulls = [Pull(host=0, image="app"), Pull(host=1, image="app", at_s=3)]
     outcome = simulate(Scenario([slow_sender, Host(options=options)], [Image("app", layers=[10 * MB])], pulls))
     return outcome.pulls[1].registry_bytes > 0

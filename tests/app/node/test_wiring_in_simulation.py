@@ -10,10 +10,10 @@ mirror *checks* the registry with a request of its own. A mirror's *doctor* repo
 
 A `Scenario` lists hosts, images, pulls and faults, with times in virtual seconds. Speeds are in bytes per second:
 `link` is a host's (125 MB by default), and `uplink` is the registry's. Pulls are by digest, unless they are `by_tag`. A
-`Fault` can stop a mirror in order (`RESTART`), kill it (`CRASH`), cut its host off from the registry (`BLOCK`), make it
-send wrong bytes (`LIE`), or delete its host's images (`REMOVE`).
+`Fault` can stop a mirror in order (`RESTART`), kill it (`CRASH`), cut its host off from the registry (`NO_REGISTRY`),
+make it send wrong bytes (`MIRROR_CORRUPTS`), or delete its host's images (`REMOVE`).
 
-At each time in `looks_s`, an operator queries all mirrors, and the outcome has the responses:
+At each time in `look_times_s`, an operator queries all mirrors, and the outcome has the responses:
 
 - `outcome.inspected[time, node]` has the mirror's `status`, its `metrics` and the report of its `doctor`.
 - `outcome.seen[time, node]` has the cluster's pulls, as that mirror lists them.
@@ -30,6 +30,7 @@ from app.transfer.uploads import MIN_UPLOADS_WHEN_BUSY
 from lab.simulation.pulls import registry
 from lab.simulation.pulls.scenario import (
     MB,
+    NEW_CONTAINERD,
     NO_DEADLINE,
     Fault,
     Host,
@@ -40,7 +41,6 @@ from lab.simulation.pulls.scenario import (
     RegistryFault,
     Scenario,
 )
-from lab.simulation.pulls.scenario import NEW as CONTAINERD_2
 from tests.app.node.simulated_nodes import ANY_DISK, SMALL_IMAGE, SMALL_LAYER_BYTES, Simulate
 
 
@@ -68,7 +68,7 @@ def has_logged(outcome: Outcome, node: str, text: str) -> bool:
 
 
 def test_a_node_inspects_itself_without_being_asked(simulate: Simulate) -> None:
-    outcome = simulate(Scenario([Host()], [SMALL_IMAGE], [Pull(host=0, image="app")], looks_s=[10]))
+    outcome = simulate(Scenario([Host()], [SMALL_IMAGE], [Pull(host=0, image="app")], look_times_s=[10]))
 
     status = outcome.inspected[10, "n0"]["status"]
     assert status["store"]["verified"] == {"done": 3, "total": 3}  # manifest, config and layer
@@ -98,16 +98,16 @@ def test_an_open_node_checks_no_registry_for_an_unknown_image(
 @pytest.mark.parametrize(
     ("host", "is_reported"),
     [
-        pytest.param(Host(containerd="2.1.4", chunks=True), True, id="chunks"),
-        pytest.param(Host(containerd="2.1.4", chunks=False), False, id="no chunks"),
-        pytest.param(Host(containerd="2.1.5", chunks=True), False, id="chunks with the fix"),
+        pytest.param(Host(containerd="2.1.4", downloads_in_chunks=True), True, id="chunks"),
+        pytest.param(Host(containerd="2.1.4", downloads_in_chunks=False), False, id="no chunks"),
+        pytest.param(Host(containerd="2.1.5", downloads_in_chunks=True), False, id="chunks with the fix"),
     ],
 )
 def test_the_doctor_warns_of_chunked_downloads_before_containerd_2_1_5(
     simulate: Simulate, host: Host, is_reported: bool
 ) -> None:
     """containerd can download a layer in parallel ranges. Before 2.1.5, it can't continue these at another host."""
-    outcome = simulate(Scenario([host], [Image("app", layers=[5 * MB])], [Pull(host=0, image="app")], looks_s=[5]))
+    outcome = simulate(Scenario([host], [Image("app", layers=[5 * MB])], [Pull(host=0, image="app")], look_times_s=[5]))
 
     report = str(outcome.inspected[5, "n0"]["doctor"])
     assert ("chunks-unsafe" in report) is is_reported
@@ -122,7 +122,7 @@ def test_a_pull_resolved_by_a_peer_shows_the_age_of_the_digest(simulate: Simulat
         Pull(host=1, image="app", at_s=15, by_tag=True),
     ]
 
-    outcome = simulate(Scenario(hosts, [SMALL_IMAGE], pulls, looks_s=[22]))
+    outcome = simulate(Scenario(hosts, [SMALL_IMAGE], pulls, look_times_s=[22]))
 
     (pull,) = (each for each in outcome.seen[22, "n1"]["finished"] if each["node"] == "n1")
     assert pull["state"] == "done"
@@ -134,7 +134,7 @@ def test_a_peer_still_lists_the_finished_pulls_of_a_crashed_node(simulate: Simul
     """n0 has sent its history of pulls to n1 before the crash, which has wiped its own memory."""
     faults = [Fault(Mishap.CRASH, at_s=20, for_s=1, host=0)]
 
-    outcome = simulate(Scenario([Host()] * 2, [SMALL_IMAGE], [Pull(host=0, image="app")], faults, looks_s=[30]))
+    outcome = simulate(Scenario([Host()] * 2, [SMALL_IMAGE], [Pull(host=0, image="app")], faults, look_times_s=[30]))
 
     assert [(each["node"], each["state"]) for each in outcome.seen[30, "n1"]["finished"]] == [("n0", "done")]
 
@@ -143,7 +143,7 @@ def test_the_status_and_the_metrics_show_a_shared_download(simulate: Simulate) -
     pulls = [Pull(host=0, image="app"), Pull(host=1, image="app", at_s=0.05)]
 
     # The download takes 5 s, so it still runs when the operator looks.
-    outcome = simulate(Scenario([Host()] * 2, [Image("app", layers=[5 * MB])], pulls, uplink=MB, looks_s=[3]))
+    outcome = simulate(Scenario([Host()] * 2, [Image("app", layers=[5 * MB])], pulls, uplink=MB, look_times_s=[3]))
 
     root = outcome.inspected[3, "n0"]
     assert sum_of_metric(root, "uploads_running") == 1
@@ -157,7 +157,11 @@ def test_the_status_and_the_metrics_show_a_shared_download(simulate: Simulate) -
 def test_an_outage_shows_in_the_status_the_doctor_and_the_metrics(simulate: Simulate) -> None:
     pulls = [Pull(host=0, image="app", by_tag=True), Pull(host=1, image="app", at_s=3, by_tag=True)]
     scenario = Scenario(
-        [Host()] * 2, [SMALL_IMAGE], pulls, registry_faults=[RegistryFault(status=503, at_s=2, for_s=100)], looks_s=[25]
+        [Host()] * 2,
+        [SMALL_IMAGE],
+        pulls,
+        registry_faults=[RegistryFault(status=503, at_s=2, for_s=100)],
+        look_times_s=[25],
     )
 
     inspection = simulate(scenario).inspected[25, "n1"]
@@ -175,21 +179,21 @@ def test_a_blocked_registry_is_down_if_a_stored_image_came_from_there(simulate: 
     After the crash, just the stored image disproves that.
     """
     images = [SMALL_IMAGE, Image("new", layers=[1000])]
-    faults = [Fault(Mishap.CRASH, at_s=1, for_s=1, host=0), Fault(Mishap.BLOCK, at_s=3, for_s=80, host=0)]
+    faults = [Fault(Mishap.CRASH, at_s=1, for_s=1, host=0), Fault(Mishap.NO_REGISTRY, at_s=3, for_s=80, host=0)]
     pulls = [Pull(host=0, image="app"), Pull(host=0, image="new", at_s=6, by_tag=True)]
 
     # Requests to a blocked registry fail only by their timeouts, so the operator looks after more than a minute.
-    outcome = simulate(Scenario([Host()], images, pulls, faults, looks_s=[75], patience_s=60))
+    outcome = simulate(Scenario([Host()], images, pulls, faults, look_times_s=[75], patience_s=60))
 
     assert outcome.inspected[75, "n0"]["status"]["registries"] == {registry.NAME: "down"}
 
 
 def test_a_blocked_registry_without_a_stored_image_is_only_unreachable(simulate: Simulate) -> None:
     """Nothing shows that this registry has ever worked, so its name may be mistyped. The timeouts take a minute."""
-    faults = [Fault(Mishap.BLOCK, at_s=0, for_s=70, host=0)]
+    faults = [Fault(Mishap.NO_REGISTRY, at_s=0, for_s=70, host=0)]
     pulls = [Pull(host=0, image="app", at_s=1, by_tag=True)]
 
-    outcome = simulate(Scenario([Host()], [SMALL_IMAGE], pulls, faults, looks_s=[68], patience_s=60))
+    outcome = simulate(Scenario([Host()], [SMALL_IMAGE], pulls, faults, look_times_s=[68], patience_s=60))
 
     report = outcome.inspected[68, "n0"]["doctor"]
     assert report["outages"] == []
@@ -200,7 +204,7 @@ def test_the_doctor_names_the_address_of_a_failed_search_for_members(simulate: S
     hosts = [Host(options={"bootstrap": "dns", "bootstrap_dns_name": "10.9.9.9", "bootstrap_peers": None})]
     after_search_s = READINESS_TIMEOUT_S + 5
 
-    outcome = simulate(Scenario(hosts, [SMALL_IMAGE], [Pull(host=0, image="app")], looks_s=[after_search_s]))
+    outcome = simulate(Scenario(hosts, [SMALL_IMAGE], [Pull(host=0, image="app")], look_times_s=[after_search_s]))
 
     inspection = outcome.inspected[after_search_s, "n0"]
     descriptions = {finding["name"]: finding["what"] for finding in inspection["doctor"]["findings"]}
@@ -209,7 +213,7 @@ def test_the_doctor_names_the_address_of_a_failed_search_for_members(simulate: S
 
 
 def test_a_pull_counts_as_unpacking_until_containerd_names_the_image(simulate: Simulate) -> None:
-    outcome = simulate(Scenario([Host(unpacks_s=3)], [SMALL_IMAGE], [Pull(host=0, image="app")], looks_s=[10]))
+    outcome = simulate(Scenario([Host(unpacks_s=3)], [SMALL_IMAGE], [Pull(host=0, image="app")], look_times_s=[10]))
 
     (pull,) = outcome.seen[10, "n0"]["finished"]
     assert round(pull["unpacking_s"]) == 3
@@ -219,7 +223,7 @@ def test_an_excluded_image_is_left_to_containerd_and_the_registry(simulate: Simu
     """This containerd discards unpacked layers. The mirror would keep them only for an image that it can share."""
     hosts = [Host(options=ANY_DISK | {"registry_filter": ["/app$"]}, discards_layers=True)]
 
-    outcome = simulate(Scenario(hosts, [SMALL_IMAGE], [Pull(host=0, image="app")], looks_s=[5]))
+    outcome = simulate(Scenario(hosts, [SMALL_IMAGE], [Pull(host=0, image="app")], look_times_s=[5]))
 
     assert has_logged(outcome, "n0", "fallback_reasons=not_shared")
     assert outcome.inspected[5, "n0"]["status"]["store"]["kept_bytes"] == 0
@@ -301,9 +305,9 @@ def test_an_excluded_download_is_not_shared_under_another_name(simulate: Simulat
 
 def test_a_pull_stays_with_a_slow_peer_if_the_registry_is_blocked(simulate: Simulate) -> None:
     """The peer needs 20 s for the image. Normally n1 would *fall back* to the registry, which would fail the pull."""
-    slow_sender = Host(link=MB / 2, receives=125 * MB)
+    slow_sender = Host(link=MB / 2, receive_speed=125 * MB)
     pulls = [Pull(host=0, image="app"), Pull(host=1, image="app", at_s=3)]
-    faults = [Fault(Mishap.BLOCK, at_s=2, for_s=40, host=1)]
+    faults = [Fault(Mishap.NO_REGISTRY, at_s=2, for_s=40, host=1)]
 
     outcome = simulate(Scenario([slow_sender, Host()], [Image("app", layers=[10 * MB])], pulls, faults))
 
@@ -336,7 +340,7 @@ def test_a_removed_image_is_pulled_like_a_new_one(simulate: Simulate) -> None:
     second_pulls = [Pull(host=0, image="app", at_s=8), Pull(host=1, image="app", at_s=10)]
     images = [Image("app", layers=[layer_bytes])]
 
-    outcome = simulate(Scenario([Host()] * 2, images, first_pulls + second_pulls, removals, looks_s=[15]))
+    outcome = simulate(Scenario([Host()] * 2, images, first_pulls + second_pulls, removals, look_times_s=[15]))
 
     bytes_to_peers = outcome.inspected[15, "n0"]["status"]["traffic"]["to_peers"]
     assert round(bytes_to_peers / layer_bytes) == 2  # n1 has trusted n0 both times
@@ -355,7 +359,7 @@ def test_each_pull_of_an_image_has_its_layers_reordered(simulate: Simulate) -> N
     of an earlier pull.
     """
     layers = [8 * MB] * 9
-    requests_last_layer_first = Host(containerd=CONTAINERD_2, order=range(len(layers))[::-1])
+    requests_last_layer_first = Host(containerd=NEW_CONTAINERD, layer_order=range(len(layers))[::-1])
     pulls = [Pull(host=0, image="app", at_s=at_s) for at_s in (0, 5, 10)]
     removals = [Fault(Mishap.REMOVE, at_s=at_s, for_s=0, host=0) for at_s in (4, 9)]
 
@@ -373,7 +377,7 @@ def test_a_peer_that_sends_wrong_bytes_fails_only_one_attempt(simulate: Simulate
     """After containerd has rejected a peer's layer, the node verifies the next download before it sends a byte."""
     hosts = [Host(link=10 * MB), Host()]
     pulls = [Pull(host=0, image="app"), Pull(host=1, image="app", at_s=2)]
-    faults = [Fault(Mishap.LIE, at_s=2.1, for_s=15, host=0)]  # begins in the middle of the layer
+    faults = [Fault(Mishap.MIRROR_CORRUPTS, at_s=2.1, for_s=15, host=0)]  # begins in the middle of the layer
 
     outcome = simulate(Scenario(hosts, [Image("app", layers=[5 * MB])], pulls, faults))
 
@@ -387,7 +391,7 @@ def test_a_restarted_mirror_finds_a_download_that_began_earlier(simulate: Simula
     faults = [Fault(Mishap.CRASH, at_s=0, for_s=1, host=0)]
     pulls = [Pull(host=0, image="app", at_s=0.5)]
 
-    outcome = simulate(Scenario([Host()], [Image("app", layers=[3 * MB])], pulls, faults, uplink=MB, looks_s=[8]))
+    outcome = simulate(Scenario([Host()], [Image("app", layers=[3 * MB])], pulls, faults, uplink=MB, look_times_s=[8]))
 
     assert sum_of_metric(outcome.inspected[8, "n0"], "registry_bytes_total") == 3 * MB
     assert [pull["state"] for pull in outcome.seen[8, "n0"]["finished"]] == ["done"]
@@ -403,7 +407,7 @@ def test_layers_are_linked_early_and_still_count_after_a_crash(simulate: Simulat
     hosts = [Host(options=ANY_DISK, discards_layers=True)]
     faults = [Fault(Mishap.CRASH, at_s=2, for_s=1, host=0)]
 
-    outcome = simulate(Scenario(hosts, [SMALL_IMAGE], [Pull(host=0, image="app")], faults, looks_s=[6]))
+    outcome = simulate(Scenario(hosts, [SMALL_IMAGE], [Pull(host=0, image="app")], faults, look_times_s=[6]))
 
     (linked_at_s,) = log_times(outcome, "n0", "links to layers changed")
     _manifest_at_s, config_at_s, _layer_at_s = log_times(outcome, "n0", "request method=GET")
@@ -415,7 +419,7 @@ def test_an_image_whose_layers_are_not_on_the_disk_counts_as_incomplete(simulate
     """The snapshotter `soci` reads layers from the registry, and never stores them."""
     hosts = [Host(options=ANY_DISK, discards_layers=True, snapshotter="soci")]
 
-    outcome = simulate(Scenario(hosts, [SMALL_IMAGE], [Pull(host=0, image="app")], looks_s=[5]))
+    outcome = simulate(Scenario(hosts, [SMALL_IMAGE], [Pull(host=0, image="app")], look_times_s=[5]))
 
     assert outcome.inspected[5, "n0"]["status"]["store"]["incomplete_images"] == 1
 
@@ -429,7 +433,7 @@ def test_layers_are_linked_again_if_a_removed_image_returns(simulate: Simulate) 
     pulls = [Pull(host=0, image="app"), Pull(host=0, image="app", at_s=5)]
 
     outcome = simulate(
-        Scenario(hosts, [SMALL_IMAGE], pulls, [Fault(Mishap.REMOVE, at_s=5, for_s=0, host=0)], looks_s=[10])
+        Scenario(hosts, [SMALL_IMAGE], pulls, [Fault(Mishap.REMOVE, at_s=5, for_s=0, host=0)], look_times_s=[10])
     )
 
     assert [int(at_s) for at_s in log_times(outcome, "n0", "links to layers changed")] == [0, 5]
@@ -444,7 +448,7 @@ def test_layers_that_a_peer_has_are_dropped_first(simulate: Simulate) -> None:
     hosts = [Host(), Host(options=ANY_DISK, discards_layers=True, disk_bytes=6 * MB)]
 
     outcome = simulate(
-        Scenario(hosts, images, [Pull(host=0, image="base"), Pull(host=1, image="app", at_s=3)], looks_s=[5])
+        Scenario(hosts, images, [Pull(host=0, image="base"), Pull(host=1, image="app", at_s=3)], look_times_s=[5])
     )
 
     first_drop = next(line for line in outcome.log if "dropped kept layers" in line)

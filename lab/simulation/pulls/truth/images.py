@@ -44,7 +44,7 @@ from lab.simulation.pulls.scenario import (
 )
 
 #: The faults during which a host's requests to the registry get no response.
-_CUTS_OFF_REGISTRY = Mishap.CUT, Mishap.BLOCK, Mishap.REBOOT
+_CUTS_OFF_REGISTRY = Mishap.NO_NETWORK, Mishap.NO_REGISTRY, Mishap.REBOOT
 #: A registry that fails briefly may just be restarting. A mirror must wait this long before it calls that an outage.
 _MIN_OUTAGE_S = 10.0
 #: A failure must be this old before the next attempt counts as the kubelet's retry, which comes after 10 s. A younger
@@ -255,5 +255,5 @@ def _could_ask(outcome: Outcome, host: int, holder: int, attempt: Attempt) -> bo
 
 def _was_away(outcome: Outcome, host: int, *, from_s: float, to_s: float) -> bool:
     """Return whether the host's mirror was stopped, frozen or without a network at some time between these two."""
-    absences = outcome.faults_of(host, mishaps=(*STOPS_MIRROR, Mishap.CUT))
+    absences = outcome.faults_of(host, mishaps=(*STOPS_MIRROR, Mishap.NO_NETWORK))
     return any(absence.from_s <= to_s and from_s <= absence.to_s for absence in absences)
