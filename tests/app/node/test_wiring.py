@@ -155,7 +155,7 @@ def test_an_excluded_layer_is_not_served_under_an_admitted_name(
 
 
 def test_the_pull_of_an_excluded_image_is_marked_as_excluded(nodes: LoopbackNodes) -> None:
-    """The mark keeps the pull out of the reports that peers get."""
+    """Messages about a shared download name the image's manifest, so the node must send none for such a pull."""
     node = nodes.start({"registry_filter": ["/team/"]})
 
     assert registry_get(node, MANIFEST_PATH).status == 404

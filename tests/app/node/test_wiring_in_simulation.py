@@ -295,7 +295,8 @@ def test_an_excluded_download_is_not_shared_under_another_name(simulate: Simulat
     hosts = [Host(options={"registry_filter": ["/secret$"]})] * 2
     # The first download takes 6 s, so it still runs when the second pull begins.
     pulls = [Pull(host=0, image="secret"), Pull(host=1, image="app", at_s=3)]
-    # After this restart, n0 has not seen the request for the layer, and must learn the name from containerd.
+    # A mirror that starts offers the downloads that it finds running (`resume` in app/herd/reporter.py), and must skip
+    # this one. Without the restart, n0 never offers the layer, so the test would pass even if `may_serve` were broken.
     faults = [Fault(Mishap.RESTART, at_s=0.5, for_s=0.3, host=0)]
 
     outcome = simulate(Scenario(hosts, images_with_same_layer, pulls, faults, uplink=MB))

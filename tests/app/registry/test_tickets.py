@@ -166,7 +166,7 @@ def test_the_url_in_a_pods_error_allows_no_login(make_port: MakePort, method: st
 
 
 def test_a_login_token_is_worth_little(make_port: MakePort) -> None:
-    """containerd may show the token to others. So it must not contain the cluster's token either."""
+    """A stolen one does not reveal the cluster's token, and fails from another address, at another node, or later."""
     port = make_port()
     token = port.log_in()
 

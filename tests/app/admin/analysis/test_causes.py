@@ -325,8 +325,8 @@ def test_the_registrys_time_begins_when_a_slot_is_surely_free(
 ) -> None:
     """The layer falls back in second 1, but its 9 MB arrive only from second 9 to 10.
 
-    Until then it may have waited for a slot, which is not the registry's fault. So the speed is 9 MB in 9 s, 2 s or 1
-    s.
+    Until then it may have waited for a slot, which is not the registry's fault. So the registry's time is 9 s,
+    2 s or 1 s.
     """
     pull = _pull(
         [_from_registry(during_s=(9, 10), mb=9)],

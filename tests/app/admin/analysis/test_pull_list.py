@@ -2,8 +2,8 @@
 
 Each node records its own pulls. The asked node collects these *reports* from the others, and merges them.
 
-`fleet_of(4)` is a made-up cluster of `node-0` to `node-3`, each of which has finished one pull from the registry.
-`set_report` changes what a node reports, and `get_json` asks `node-0`.
+`fleet_of(4)` is a made-up cluster of `node-0` to `node-3`, each of which has finished one pull: `node-0` from the
+registry, and the others from peers. `set_report` changes what a node reports, and `get_json` asks `node-0`.
 """
 
 from msgspec.structs import replace
