@@ -1,4 +1,8 @@
-"""Fills and reads a certs directory, such as /etc/containerd/certs.d. It has a directory for each registry."""
+"""Fills and reads a certs directory, such as /etc/containerd/certs.d.
+
+It has a directory for each registry, with a hosts.toml that lists the hosts from which containerd pulls that registry's
+images. `rykte mirror add` puts the *mirror*, which is Rykte on this node, first in these lists.
+"""
 
 import os
 import tomllib
@@ -9,7 +13,8 @@ from app.hosts.atomic import FileSystem
 from app.hosts.schema import WRITTEN_BY_RYKTE
 from app.oci.entry import Entry
 
-#: A time long ago, so that a test notices if a restored file has the time of its restoration.
+#: A time in 2020, so that a test notices if a restored file has the time of its restoration. The last nanosecond
+#: reveals any rounding.
 _OLD_MTIME_NS = 1_600_000_000_000_000_001
 
 
@@ -31,7 +36,8 @@ def write_old_file(path: Path, content: bytes, mode: int = 0o644) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(content)
     path.chmod(mode)
-    os.utime(path, ns=(1, _OLD_MTIME_NS))
+    any_access_time_ns = 1
+    os.utime(path, ns=(any_access_time_ns, _OLD_MTIME_NS))
 
 
 def read_settings(directory: Path) -> dict[str, Any]:
@@ -40,19 +46,26 @@ def read_settings(directory: Path) -> dict[str, Any]:
 
 
 def read_main_hosts(directory: Path) -> list[str]:
-    """Return the URLs of a directory's hosts.toml in order, without the two that most of our files end with.
+    """Return the URLs in a directory's hosts.toml, without the two that Rykte appends to most files.
 
-    These are a copy of the server and the mirror's last entry (`app/hosts/layouts.py`). The copy is left out only if
-    the file says nothing about its server.
+    Rykte appends the registry and then the mirror again, so that the mirror learns when the registry has failed. Few
+    tests are about that, so for this file the result has only the first two URLs:
+
+        [host."http://127.0.0.1:5000"]            # the mirror
+        [host."https://cache.test"]               # a cache of the operator
+        [host."https://a.test"]                   # appended: the registry
+        [host."http://127.0.0.1:5000/last/v2"]    # appended: the mirror's *last entry*
+
+    If the file has settings above its tables, such as `server` or `ca`, the result keeps the third URL too.
     """
     settings = read_settings(directory)
-    plain_urls = [url for url in settings["host"] if Entry.of_url(url).entry is Entry.PLAIN]
+    urls_without_last_entry = [url for url in settings["host"] if Entry.of_url(url).entry is Entry.PLAIN]
 
-    has_last_entry = len(plain_urls) < len(settings["host"])
-    has_default_server = settings.keys() <= {"host", WRITTEN_BY_RYKTE}
-    if has_last_entry and has_default_server:
-        return plain_urls[:-1]
-    return plain_urls
+    has_last_entry = len(urls_without_last_entry) < len(settings["host"])
+    has_no_server_settings = settings.keys() <= {"host", WRITTEN_BY_RYKTE}  # the latter only marks our files
+    if has_last_entry and has_no_server_settings:
+        return urls_without_last_entry[:-1]  # without the appended registry
+    return urls_without_last_entry
 
 
 def snapshot_tree(root: Path) -> dict[str, tuple[object, ...]]:

@@ -1,14 +1,21 @@
-"""The registries, mirrors and files of the node that the tests of `HostsFiles` work on."""
+"""The registries, mirrors and files of the node that the tests of `HostsFiles` work on.
+
+A *mirror* is a host that containerd asks for images before their registry: normally Rykte on the same node. `Mirrors`
+holds the options of one `rykte mirror add`. The fixture `certs` (conftest.py) puts the files on disk.
+"""
 
 from app.hosts.mirrors import Mirrors
 from app.hosts.registries import Registry
 
 MIRROR = "http://127.0.0.1:5000"
 MIRRORS = Mirrors((MIRROR,))
+#: The token is the secret with which containerd identifies itself to the mirror.
 MIRRORS_WITH_TOKEN = Mirrors((MIRROR,), token="Bearer t")
-#: Other arguments for a second `add`. These mirrors resolve no tags, so their files get no copy of the server.
+#: Other arguments for a second `add`. These mirrors resolve no tags, so their files list only them and the operator's
+#: hosts. Other files also list the registry, followed by the mirror once more.
 OTHER_MIRRORS = Mirrors(("http://127.0.0.2:5000", MIRROR), resolve_tags=False)
 
+#: Stands for all registries that have no directory of their own.
 DEFAULT = Registry.parse("_default")
 DOCKER_IO = Registry.parse("docker.io")
 GHCR_IO = Registry.parse("ghcr.io")

@@ -1,8 +1,16 @@
 """Tests for `insert.py`, `strip.py` and `note.py`: a hosts.toml without our blocks is the operator's original.
 
-We keep no backup of the operator's file. We insert *blocks* between the markers `# BEGIN rykte` and `# END rykte`, and
-strip them at the uninstall. One line in a block is the *note*, which records what the text can't show: the original's
-mode and owner (`was=0644:0:0`), and its target if it was a link.
+`rykte mirror add` puts the *mirror*, which is Rykte on this node, into containerd's hosts.toml. It keeps no backup of
+the *original*, the operator's file. Instead it inserts *blocks* between the markers `# BEGIN rykte` and `# END rykte`,
+and the uninstall strips them, so that later edits of the operator survive. A usual file becomes:
+
+    server = "https://old.test"       the operator's lines
+    # BEGIN rykte … # END rykte       a block with the mirror
+    [host."https://cache.test"]       the operator's lines
+    # BEGIN rykte … # END rykte       a block with the hosts that Rykte appends
+
+One line in a block is the *note*, which records what the text can't show: the original's mode and owner
+(`was=0644:0:0`), and its target if it was a link. A `FileSnapshot` is a file's content with these attributes.
 """
 
 import re
@@ -26,7 +34,9 @@ from app.hosts.strip import strip_blocks
 
 REGISTRY = Registry.parse("a.test")
 MIRRORS = Mirrors(("http://127.0.0.1:7950",), token=bearer_header(b"key"), is_surely_2=True)
+#: The options for `--no-upstream`, with which containerd must ask nothing but the mirror.
 AIR_GAP = replace(MIRRORS, upstream=False)
+#: containerd 1 needs another syntax for a host with an IPv6 address.
 IPV6_ON_CONTAINERD_1 = replace(MIRRORS, urls=("http://[::1]:7950",), containerd=1)
 
 ORIGINAL_TOP = b'# ticket 12\nserver = "https://old.test"\n'
@@ -88,7 +98,7 @@ TABLES = [
     newline=st.sampled_from(["\n", "\r\n"]),
     mirrors=st.sampled_from([MIRRORS, AIR_GAP, IPV6_ON_CONTAINERD_1]),
 )
-def test_any_valid_original_gets_the_mirror_and_comes_back_byte_for_byte(
+def test_any_valid_original_comes_back_byte_for_byte(
     first_lines: list[str], top_level_lines: list[str], tables: list[str], ending: str, newline: str, mirrors: Mirrors
 ) -> None:
     text = "\n".join([*first_lines, *top_level_lines, *tables]) + ending
@@ -106,7 +116,7 @@ TRICKY_BYTES = st.lists(st.sampled_from([b"\n", b"\r", b"%41", b"#", b" ", b"\0"
 
 
 @given(st.binary() | TRICKY_BYTES)
-def test_an_air_gap_makes_a_valid_file_of_any_bytes_and_gives_them_back(original: bytes) -> None:
+def test_an_air_gap_can_be_written_over_any_bytes_and_undone(original: bytes) -> None:
     """containerd ignores an invalid file, and would then ask the registry despite `--no-upstream`."""
     ours = _with_blocks(original, AIR_GAP)
 
@@ -145,7 +155,7 @@ def _edit_with_toml_library(content: bytes) -> bytes:
     return tomli_w.dumps(settings).encode()
 
 
-def test_after_an_editor_has_dropped_the_markers_our_tables_still_go_and_the_edit_stays() -> None:
+def test_our_tables_are_stripped_even_without_their_markers() -> None:
     ours = _with_blocks(ORIGINAL)
 
     stripped = strip_blocks(replace(ours, content=_edit_with_toml_library(ours.content)))
@@ -154,7 +164,7 @@ def test_after_an_editor_has_dropped_the_markers_our_tables_still_go_and_the_edi
     assert tomllib.loads(stripped.content.decode()) == tomllib.loads(_edit_with_toml_library(ORIGINAL).decode())
 
 
-def test_a_key_added_to_a_block_stays_only_if_it_belongs_to_the_operators_table() -> None:
+def test_a_key_added_in_a_block_survives_only_in_the_operators_table() -> None:
     """For TOML, a key just below our marker is still part of the table above the block."""
     marker = BEGIN_MARKER.encode()
     before_last_block, _, last_block = _with_blocks(ORIGINAL).content.rpartition(marker)
@@ -167,7 +177,9 @@ def test_a_key_added_to_a_block_stays_only_if_it_belongs_to_the_operators_table(
     assert stripped == _file_of(ORIGINAL + key_in_their_table)
 
 
-# -- the note, which a command of root must not trust blindly --
+# -- the note --
+# The uninstall runs as root, and applies the note. Whoever can write the file could forge one, for example to get a
+# setuid file of root (4755). So a note counts only in a file that nobody else can write.
 
 
 @pytest.mark.parametrize(

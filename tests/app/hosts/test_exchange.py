@@ -1,11 +1,13 @@
 """Tests for the two files in `--exchange-dir`, and for what `mirror add` and `mirror forget` do with them.
 
-The mirror writes a list of the registries that its node uses. `mirror add`, which runs as root, gives each of these
-*learned* registries a hosts.toml of its own, with the settings of `_default`. In return it writes the *routes*, which
-tell the mirror what the hosts.toml files say.
+Two processes share that directory: the *mirror*, which is Rykte's server on this node, and `mirror add`, which runs as
+root and edits containerd's hosts.toml files. The mirror writes a list of the registries that its node pulls from.
+`mirror add` gives each of these *learned* registries a hosts.toml of its own, with the settings of `_default`. In
+return it writes the *routes*, which tell the mirror what the hosts.toml files say.
 
-A learned registry needs its own file because only that can have a *last entry*: the mirror once more, after the
-registry. A request there shows the mirror that the registry has failed.
+For example, after a pull from a.test, `a.test/hosts.toml` lists the mirror, then https://a.test, and then the mirror
+once more. A request at this *last entry* shows the mirror that the registry has failed. `_default` can't do that job,
+since it serves all registries and so can't name one.
 """
 
 import errno
@@ -40,7 +42,7 @@ CACHE = "http://cache.test"
 FILE_WITH_CACHE = f'[host."{CACHE}"]\n'
 
 
-# -- the two files --
+# -- the two files: root must not trust what the mirror has written --
 
 
 def test_unsafe_and_local_names_are_dropped_from_the_list(tmp_path: Path) -> None:
@@ -145,7 +147,7 @@ def test_each_learned_registry_gets_a_file_that_outlasts_a_restart(certs_dir: Pa
     assert stat.S_IMODE((certs_dir.parent / ROUTES_FILE).stat().st_mode) == 0o640
 
 
-def test_a_learned_file_goes_when_its_registry_leaves_the_list_or_with_remove(certs_dir: Path) -> None:
+def test_a_learned_file_is_deleted_once_it_is_not_needed(certs_dir: Path) -> None:
     _run_mirror_add(certs_dir, learned=["a.test", *UNUSUAL_NAMES])
 
     _run_mirror_add(certs_dir, learned=["a.test"])
@@ -219,6 +221,7 @@ def test_remove_deletes_a_directory_that_was_purged_twice(certs_dir: Path) -> No
 
 
 def test_forget_removes_only_directories_that_have_no_other_reason(certs_dir: Path) -> None:
+    """`mirror forget` deletes the learned directories. A named or strict registry needs its directory anyway."""
     # containerd reads `later_dir` after ours. Our `_default` would hide later.test there, so that needs a directory.
     later_dir = certs_dir.with_name("later.d")
     write_hosts(later_dir, "later.test", FILE_WITH_CACHE)

@@ -1,10 +1,14 @@
 """Tests for `HostsFiles` when things go wrong: invalid files, errors of the disk, concurrent edits, and crashes.
 
-`add` puts the mirror into containerd's hosts.toml files, and `remove` restores them. Whatever happens, containerd must
-find valid files, and the operator must lose no setting. A new directory *hides* `_default`, since containerd then no
-longer reads `_default` for that registry.
+containerd reads a registry's hosts.toml from the directory of that name, or else from `_default`. So a new directory
+*hides* `_default`. `add` puts the *mirror*, which is Rykte on this node, first into these files, and `remove` restores
+them. Both return a change for each directory, with an outcome such as "written", and perhaps a message.
 
-The fixture `certs` (conftest.py) has three directories of the operator.
+Whatever happens, containerd must find valid files, and the operator must lose no setting. For example, if the process
+is killed in the middle of `add`, a later `remove` must still bring back each file exactly.
+
+In the fixture `certs`, docker.io has `OPERATORS_FILE`, quay.io only a certificate, and ghcr.io a link in place of its
+hosts.toml. There is no directory for `_default` or for `NEW_REGISTRY` (reg.test:5000).
 """
 
 import errno
@@ -43,6 +47,7 @@ from tests.app.hosts.example_node import (
     OTHER_MIRRORS,
 )
 
+#: The options for `--no-upstream`, with which containerd must ask nothing but the mirror.
 AIR_GAP = Mirrors((MIRROR,), upstream=False)
 
 
@@ -51,7 +56,8 @@ def _messages(changes: list[HostsChange]) -> dict[str, str]:
     return {change.directory: change.message for change in changes if change.message}
 
 
-# -- files that we can't use --
+# -- files that Rykte can't use --
+# Rykte does not guess what such a file means. It tells the operator, and goes on with the other directories.
 
 
 @pytest.mark.parametrize(
@@ -98,7 +104,7 @@ def test_an_invalid_file_is_reported_and_left_alone(
     assert snapshot_tree(certs) == before
 
 
-def test_a_file_that_an_edit_has_made_invalid_loses_the_mirror_with_a_message(tmp_path: Path) -> None:
+def test_a_file_made_invalid_after_add_loses_the_mirror(tmp_path: Path) -> None:
     file = tmp_path / "docker.io/hosts.toml"
     write_old_file(file, b"[host]\n")
     HostsFiles(tmp_path).add([DOCKER_IO], MIRRORS)
@@ -111,7 +117,8 @@ def test_a_file_that_an_edit_has_made_invalid_loses_the_mirror_with_a_message(tm
     assert (change.message or "").startswith(f"the mirrors are taken out of {file}: {file} is invalid")
 
 
-def test_a_loop_of_links_is_reported_even_if_our_file_has_replaced_one_link(certs: Path) -> None:
+def test_a_loop_of_links_through_our_file_is_reported(certs: Path) -> None:
+    """`add` replaces the link of b.test by a file, but remembers its target. The new link then closes a loop."""
     (certs / "b.test").mkdir()
     (certs / "b.test/hosts.toml").symlink_to("../docker.io/hosts.toml")
     HostsFiles(certs).add([DEFAULT], MIRRORS)
@@ -123,8 +130,11 @@ def test_a_loop_of_links_is_reported_even_if_our_file_has_replaced_one_link(cert
     assert _messages(changes).keys() == {"b.test", "docker.io"}
 
 
-def test_no_directory_of_ours_hides_a_later_certs_directory_that_we_can_not_read(certs: Path) -> None:
-    """containerd's `config_path` can name further directories, and the pod may not have mounted them."""
+def test_our_directories_do_not_hide_an_unreadable_certs_directory(certs: Path) -> None:
+    """containerd's `config_path` can name further certs directories, of which the first match counts.
+
+    If the pod has not mounted one, `add` can't copy its settings. So the directories that `add` has created must go.
+    """
     HostsFiles(certs).add([DEFAULT, NEW_REGISTRY], MIRRORS)
 
     changes = HostsFiles(certs, later_dirs=[certs.with_name("unmounted")]).add([DEFAULT, NEW_REGISTRY], MIRRORS)
@@ -148,10 +158,8 @@ def test_no_directory_of_ours_hides_a_later_certs_directory_that_we_can_not_read
         pytest.param(lambda file: file.symlink_to("nowhere"), id="a dangling link"),
     ],
 )
-def test_an_air_gap_is_written_despite_an_unusable_file_and_an_unreadable_later_directory(
-    certs: Path, create_file: Callable[[Path], object]
-) -> None:
-    """With `--no-upstream`, containerd must ask only the mirror. A file that we skipped would let it reach out."""
+def test_an_air_gap_is_written_despite_unusable_files(certs: Path, create_file: Callable[[Path], object]) -> None:
+    """Here `add` must not skip a file, or stop at an unmounted directory: containerd would then ask the registry."""
     (certs / "docker.io/hosts.toml").unlink()
     create_file(certs / "docker.io/hosts.toml")
 
@@ -181,7 +189,7 @@ def test_the_error_names_the_file_that_can_not_be_written(certs: Path) -> None:
         HostsFiles(certs).add([NEW_REGISTRY], MIRRORS)
 
 
-def test_an_error_in_one_directory_is_reported_and_does_not_stop_the_others(certs: Path) -> None:
+def test_an_error_in_one_directory_does_not_stop_the_others(certs: Path) -> None:
     (certs / "docker.io/hosts.toml").unlink()
     (certs / "docker.io/hosts.toml").mkdir()
     before = snapshot_tree(certs)
@@ -195,7 +203,7 @@ def test_an_error_in_one_directory_is_reported_and_does_not_stop_the_others(cert
     assert snapshot_tree(certs) == before
 
 
-def test_add_leaves_a_file_alone_if_it_would_lack_the_right_to_restore_it(certs: Path) -> None:
+def test_add_changes_no_file_that_remove_could_not_restore(certs: Path) -> None:
     class MayNotWriteTheOriginal(FileSystem):
         def write(self, path: Path, wanted: FileSnapshot) -> None:
             if wanted.content == OPERATORS_FILE:
@@ -210,7 +218,9 @@ def test_add_leaves_a_file_alone_if_it_would_lack_the_right_to_restore_it(certs:
     assert snapshot_tree(certs) == before
 
 
-# -- the directory of a strict registry, whose tags the mirror must not resolve, can't be created --
+# -- a strict registry's directory can't be created --
+# The operator has declared strict.test *strict*: the mirror must never resolve its tags. Its own hosts.toml says so.
+# While that file is missing, containerd uses `_default` for it, so `_default` must forbid tags for all registries.
 
 STRICT_REGISTRIES = [Registry("strict.test", server=None)]
 STRICT_MIRRORS = Mirrors((MIRROR,), strict_prefixes=("strict.test/",))
@@ -243,7 +253,7 @@ def _default_lets_mirror_resolve_tags(certs: Path) -> bool:
         pytest.param(FileSystem(), WatchRun(busy=["strict.test"]), id="another program is changing its directory"),
     ],
 )
-def test_the_default_resolves_no_tags_while_it_applies_to_a_strict_registry(
+def test_the_default_forbids_tags_while_a_strict_registry_lacks_its_directory(
     tmp_path: Path, had_default: bool, file_system: FileSystem, watch: WatchRun
 ) -> None:
     if had_default:
@@ -259,8 +269,8 @@ def test_the_default_resolves_no_tags_while_it_applies_to_a_strict_registry(
     assert _default_lets_mirror_resolve_tags(tmp_path)
 
 
-def test_the_default_of_an_air_gap_stays_if_it_can_not_be_rewritten(tmp_path: Path) -> None:
-    """Without the file, containerd would begin to ask the registries."""
+def test_a_full_disk_does_not_cost_an_air_gap_its_default(tmp_path: Path) -> None:
+    """`add` normally deletes a `_default` that it can't make safe. Here, containerd would then ask the registries."""
     HostsFiles(tmp_path).add([DEFAULT], AIR_GAP)
     before = snapshot_tree(tmp_path / "_default")
     files = HostsFiles(tmp_path, FullDisk(["strict.test", "_default"]))
@@ -308,6 +318,7 @@ def test_remove_does_not_delete_our_file_after_a_concurrent_edit(certs: Path, di
 
 
 # -- the command is killed --
+# Each test kills a command before its first change to the disk, then before its second, and so on until it finishes.
 
 
 class Killed(BaseException):
@@ -437,7 +448,7 @@ def _create_file_and_link(certs: Path) -> None:
     ],
 )
 @pytest.mark.slow
-def test_after_a_kill_at_any_step_all_files_are_valid_and_the_next_command_works(
+def test_the_next_command_recovers_from_a_kill_at_any_step(
     tmp_path: Path,
     earlier_commands: list[Command],
     killed_command: Command,
@@ -465,8 +476,11 @@ def test_after_a_kill_at_any_step_all_files_are_valid_and_the_next_command_works
     assert changes_before_death > 0, "the command was never killed"
 
 
-def test_after_a_kill_while_moving_strays_aside_the_next_remove_keeps_them_and_no_token(tmp_path: Path) -> None:
-    """A *stray* is a file that has landed in our directory by accident. `remove` renames the directory to keep it."""
+def test_a_killed_remove_loses_no_stray_file_and_leaves_no_token(tmp_path: Path) -> None:
+    """A *stray* is a file that has landed in our directory by accident. `remove` renames the directory to keep it.
+
+    The token is in our hosts.toml, so that file must not be in the renamed directory.
+    """
     moved = ".reg.test:5000.moved-1"
 
     for changes_before_death in itertools.count():

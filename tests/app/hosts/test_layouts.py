@@ -1,9 +1,19 @@
-"""Tests for the order of the hosts in a hosts.toml.
+"""Tests for `with_last_entry`, which orders the hosts of a hosts.toml so that the mirror notices an outage.
 
-containerd tries a file's hosts in order, and then its *server*, which is usually the registry. It never tells a mirror
-that the registry has failed. So `with_last_entry` appends a copy of the server, and then the mirror once more: a
-request at this *last entry* proves that all other hosts have failed. A file gets no last entry if that proof could be
-wrong.
+The *mirror* is Rykte on this node. It leaves tags to the registry, and resolves them itself only when the registry is
+down. But containerd never says that the registry has failed: it only goes on to the file's next host. So the file
+names the mirror a second time, at the end. A request at this *last entry* proves that all other hosts have failed.
+
+The obstacle is the file's *server*, usually the registry, which containerd asks after all hosts. To get it in front of
+the last entry, the file repeats it as an ordinary host, the *copy*. For the registry a.test with a cache:
+
+    before                 after
+    MIRROR                 MIRROR
+    https://cache.test     https://cache.test
+                           https://a.test        the copy
+                           MIRROR/last/v2        the last entry
+
+If containerd could reach the last entry while the server works, the proof would be wrong, so the file gets none.
 """
 
 from dataclasses import dataclass, field
@@ -29,6 +39,7 @@ MIRROR_OPTIONS: Options = {
     "dial_timeout": "200ms",
     "header": {"Authorization": "Bearer token"},
 }
+#: Without the capability "resolve", containerd does not ask a host for tags.
 DIGESTS_ONLY: Options = {"capabilities": ["pull"]}
 OWN_CA: Options = {"ca": "ca.crt"}
 CONNECTION_OPTIONS: dict[str, Options] = {
@@ -42,7 +53,7 @@ CONNECTION_OPTIONS: dict[str, Options] = {
 
 @dataclass(frozen=True, kw_only=True)
 class HostsFile:
-    """The operator's settings in a hosts.toml."""
+    """What the operator has put into a hosts.toml. By default, that is an empty file for the registry a.test."""
 
     #: The keys at the top of the file, which describe the server.
     top_level: Options = field(default_factory=dict)
@@ -53,7 +64,11 @@ class HostsFile:
 
 
 def _urls_in_order(file: HostsFile) -> list[str]:
+    """Put the mirror before the file's hosts, add the last entry if possible, and return the URLs of all hosts."""
     return list(with_last_entry({MIRROR: MIRROR_OPTIONS, **file.hosts}, file.top_level, file.only_registry))
+
+
+# -- files that get a last entry: it must follow every host that resolves tags, including the server --
 
 
 @pytest.mark.parametrize(
@@ -73,15 +88,33 @@ def _urls_in_order(file: HostsFile) -> list[str]:
             [REGISTRY],
             id="a shared file that names its server",
         ),
+    ],
+)
+def test_a_copy_of_the_server_comes_before_the_last_entry(file: HostsFile, hosts_between: list[str]) -> None:
+    assert _urls_in_order(file) == [MIRROR, *hosts_between, LAST_ENTRY]
+
+
+@pytest.mark.parametrize(
+    ("file", "hosts_between"),
+    [
         pytest.param(HostsFile(hosts={CACHE: {}}), [CACHE, REGISTRY], id="a cache"),
         pytest.param(HostsFile(hosts={CACHE: DIGESTS_ONLY | OWN_CA}), [CACHE, REGISTRY], id="a cache for digests"),
         pytest.param(
             HostsFile(hosts={"http://a.test": {}}), ["http://a.test", REGISTRY], id="the registry also without TLS"
         ),
+    ],
+)
+def test_the_operators_hosts_come_before_the_copy(file: HostsFile, hosts_between: list[str]) -> None:
+    assert _urls_in_order(file) == [MIRROR, *hosts_between, LAST_ENTRY]
+
+
+@pytest.mark.parametrize(
+    ("file", "hosts_between"),
+    [
         pytest.param(
             HostsFile(top_level={"server": REGISTRY}, hosts={REGISTRY: {}}),
             [REGISTRY],
-            id="the operator's host serves as the copy",
+            id="neither has options",
         ),
         pytest.param(
             HostsFile(top_level={"server": REGISTRY, **OWN_CA}, hosts={REGISTRY: OWN_CA}),
@@ -93,10 +126,20 @@ def _urls_in_order(file: HostsFile) -> list[str]:
             [REGISTRY],
             id="the host has more options than the server",
         ),
+    ],
+)
+def test_a_host_with_the_servers_url_and_options_serves_as_the_copy(file: HostsFile, hosts_between: list[str]) -> None:
+    """TOML allows no second host with that URL. None is needed, since this host works whenever the server does."""
+    assert _urls_in_order(file) == [MIRROR, *hosts_between, LAST_ENTRY]
+
+
+@pytest.mark.parametrize(
+    ("file", "hosts_between"),
+    [
         pytest.param(
             HostsFile(top_level=DIGESTS_ONLY, hosts={CACHE: {}}),
             [CACHE, REGISTRY],
-            id="containerd ignores the capabilities of an unnamed server",
+            id="without the key server, containerd ignores the capabilities",
         ),
         pytest.param(
             HostsFile(top_level={"server": REGISTRY, **DIGESTS_ONLY}, hosts={CACHE: {}}),
@@ -105,8 +148,11 @@ def _urls_in_order(file: HostsFile) -> list[str]:
         ),
     ],
 )
-def test_the_last_entry_follows_all_hosts_that_resolve_tags(file: HostsFile, hosts_between: list[str]) -> None:
+def test_the_server_is_copied_only_if_containerd_asks_it_for_tags(file: HostsFile, hosts_between: list[str]) -> None:
     assert _urls_in_order(file) == [MIRROR, *hosts_between, LAST_ENTRY]
+
+
+# -- files that get no last entry --
 
 
 @pytest.mark.parametrize(
@@ -123,8 +169,11 @@ def test_the_last_entry_follows_all_hosts_that_resolve_tags(file: HostsFile, hos
         pytest.param(HostsFile(top_level=OWN_CA, hosts={REGISTRY: {}}), id="the host lacks the server's CA"),
     ],
 )
-def test_no_last_entry_if_a_weaker_host_has_the_servers_url(file: HostsFile) -> None:
-    """TOML allows no second host with that URL, and the operator's host could fail while the server works."""
+def test_no_last_entry_if_the_servers_url_is_taken_by_an_unfit_host(file: HostsFile) -> None:
+    """TOML allows no second host with the server's URL, so there can be no copy.
+
+    The operator's host can't serve as the copy either: with its options, it could fail while the server works.
+    """
     assert _urls_in_order(file) == [MIRROR, *file.hosts]
 
 
@@ -140,7 +189,7 @@ def test_no_last_entry_if_a_weaker_host_has_the_servers_url(file: HostsFile) -> 
     ],
 )
 def test_no_last_entry_in_a_shared_file_without_a_server(file: HostsFile) -> None:
-    """Each registry that uses the file is its own server, so no single URL can stand for the server."""
+    """The server is then whichever registry the image is from, so there is no single URL to copy."""
     assert _urls_in_order(file) == [MIRROR, *file.hosts]
 
 
@@ -153,11 +202,16 @@ def test_no_last_entry_in_a_shared_file_without_a_server(file: HostsFile) -> Non
     ],
 )
 def test_no_last_entry_for_a_mirror_that_could_not_use_it(mirror_url: str, options: Options) -> None:
+    """A last entry serves to resolve tags, and Rykte recognizes it only in the form `http://HOST:PORT/last/v2`."""
     assert with_last_entry({mirror_url: options}, top_level={}, only_registry="a.test") == {mirror_url: options}
 
 
+# -- the options of the hosts --
+
+
 @pytest.mark.parametrize("option", CONNECTION_OPTIONS.values(), ids=CONNECTION_OPTIONS.keys())
-def test_the_copy_has_the_servers_options_and_a_short_dial_timeout(option: Options) -> None:
+def test_the_copy_has_the_servers_options_and_a_dial_timeout(option: Options) -> None:
+    """By default, containerd waits 30 s for a connection. 7 s are less, but outlast the 5 s of a dead name server."""
     top_level = {"server": REGISTRY, **option}
 
     hosts = with_last_entry({MIRROR: MIRROR_OPTIONS}, top_level, only_registry="a.test")
@@ -197,16 +251,20 @@ def test_no_file_loses_a_host_or_leaks_the_token(
     kept_hosts = [(url, options) for url, options in hosts.items() if url in operators_hosts]
     assert kept_hosts == list(operators_hosts.items())
 
-    # We add no host but the server. A shared file must not name one registry, or the others would get its images.
+    # No host is added but the copy. A shared file must not name one registry, or the others would get its images.
     allowed_urls = {*operators_hosts, server_url}
     if only_registry:
         allowed_urls.add(REGISTRY)
 
     for url, options in hosts.items():
-        entry, address = Entry.of_url(url)
+        entry, address = Entry.of_url(url)  # the address is the URL without `/last/v2`
+
+        # A last entry is really last, and only a mirror that resolves tags has one.
         if entry is Entry.LAST:
             assert url == list(hosts)[-1]
             assert resolves_tags(mirror_options)
+
+        # Both entries of the mirror get its secret token, and no other host does.
         if address == MIRROR:
             assert options == mirror_options
         else:

@@ -1,14 +1,19 @@
-"""Tests for `hosts_toml`, which decides what a registry's hosts.toml must say.
+"""Tests for `hosts_toml`, which plans what a registry's hosts.toml must say. It touches no file.
 
-containerd tries the file's hosts in order, and then its *server*, which the keys at the top describe. By default, the
-server is the registry. A usual file has these hosts:
+To pull an image, containerd reads `certs.d/REGISTRY/hosts.toml`, or `certs.d/_default/hosts.toml` if the registry has
+no directory. It tries the file's `[host."URL"]` tables in order, and then the *server*, which the keys at the top of
+the file describe. Without the key `server`, that is the registry itself.
 
-1. the mirror,
-2. the hosts of the *original*, which is the file that the operator had,
-3. a copy of the server,
-4. the mirror's *last entry*, at which the mirror learns that all other hosts have failed.
+`rykte mirror add` must put the *mirror*, which is Rykte on this node, into that file, and keep the settings of the
+*original*, which is the file that the operator had. If the original for docker.io names a cache, the hosts become:
 
-The tests of refused originals also cover `schema.py`.
+    http://127.0.0.1:5000            the mirror
+    https://cache.test               the hosts of the original
+    https://registry-1.docker.io     a copy of the server, since nothing can follow the server itself
+    http://127.0.0.1:5000/last/v2    the mirror's *last entry*: a request here tells it that all others have failed
+
+Unless a test says otherwise, it plans for Docker Hub, with one mirror, no original, and an unknown version of
+containerd. Each table that Rykte adds is marked with the key `WRITTEN_BY_RYKTE`.
 """
 
 import tomllib
@@ -31,22 +36,31 @@ LAST_ENTRY = f"{MIRROR}/last/v2"
 CACHE = "https://cache.test"
 DOCKER_HUB = Registry.parse("https://docker.io")
 DOCKER_HUB_SERVER = "https://registry-1.docker.io"
-MIRRORS = Mirrors((MIRROR,))
-MIRRORS_ON_CONTAINERD_2 = Mirrors((MIRROR,), is_surely_2=True)
+ONE_MIRROR = Mirrors((MIRROR,))
+#: `is_surely_2` says that containerd's own configuration proves its version to be 2.x.
+ONE_MIRROR_ON_CONTAINERD_2 = Mirrors((MIRROR,), is_surely_2=True)
 ORIGINAL_PATH = "/certs/docker.io/hosts.toml"
 
 
-def _plan_text(
-    registry: Registry = DOCKER_HUB, mirrors: Mirrors = MIRRORS, *, original: bytes | None = None, copied_from: str = ""
+def _plan_bytes(
+    registry: Registry = DOCKER_HUB,
+    mirrors: Mirrors = ONE_MIRROR,
+    *,
+    original: bytes | None = None,
+    copied_from: str = "",
 ) -> bytes:
     """Return the new hosts.toml. `copied_from` is the original's directory, if that is not the registry's own."""
     return hosts_toml(registry, mirrors, OriginalSettings(ORIGINAL_PATH, original, copied_from=copied_from))
 
 
 def _plan_settings(
-    registry: Registry = DOCKER_HUB, mirrors: Mirrors = MIRRORS, *, original: bytes | None = None, copied_from: str = ""
+    registry: Registry = DOCKER_HUB,
+    mirrors: Mirrors = ONE_MIRROR,
+    *,
+    original: bytes | None = None,
+    copied_from: str = "",
 ) -> dict[str, Any]:
-    return _parse_toml(_plan_text(registry, mirrors, original=original, copied_from=copied_from))
+    return _parse_toml(_plan_bytes(registry, mirrors, original=original, copied_from=copied_from))
 
 
 def _parse_toml(text: bytes) -> dict[str, Any]:
@@ -59,6 +73,8 @@ def _parse_toml(text: bytes) -> dict[str, Any]:
 def test_a_new_file_has_the_mirror_then_the_registry_then_the_last_entry() -> None:
     settings = _plan_settings(DOCKER_HUB)
 
+    # "pull" lets containerd ask a host for digests, and "resolve" for tags. A mirror on the same node connects at once,
+    # while the registry's 7 s allow for a DNS lookup, which takes 5 s if the first name server is dead.
     options = {"capabilities": ["pull", "resolve"], "dial_timeout": "200ms", WRITTEN_BY_RYKTE: True}
     assert settings.keys() == {WRITTEN_BY_RYKTE, "host"}
     assert list(settings["host"].items()) == [
@@ -68,12 +84,17 @@ def test_a_new_file_has_the_mirror_then_the_registry_then_the_last_entry() -> No
     ]
 
 
-def test_the_default_names_no_server_so_that_each_registry_is_its_own() -> None:
+def test_the_file_in_the_default_directory_names_no_server() -> None:
+    """All registries share this file, so a `server` would send the pulls from all of them to one registry."""
     assert "server" not in _plan_settings(Registry.parse(DEFAULT))
 
 
 @pytest.mark.parametrize("registry", ["localhost:5000", DOCTOR_REGISTRY])
-def test_a_registry_whose_tags_the_cluster_never_resolves_gets_no_last_entry(registry: str) -> None:
+def test_a_registry_that_is_local_to_the_node_gets_no_last_entry(registry: str) -> None:
+    """At the last entry, the mirror resolves a tag with the help of other nodes, which can't know these registries.
+
+    `DOCTOR_REGISTRY` exists only inside the mirror, for the test image of `rykte doctor`.
+    """
     assert list(_plan_settings(Registry.parse(registry))["host"]) == [MIRROR]
 
 
@@ -104,6 +125,10 @@ def test_a_mirror_that_must_not_resolve_tags_is_asked_only_for_digests() -> None
 def test_a_second_mirror_resolves_tags_only_if_its_options_allow_it(
     options_text: str, upstream: bool, capabilities: list[str]
 ) -> None:
+    """A proxy of Docker Hub would resolve `private.test/team/app` to Docker Hub's `team/app`: somebody else's image.
+
+    The rule holds even in an *air gap* (`upstream=False`), where containerd may ask nothing but the mirrors.
+    """
     second_url, options = parse_mirror(f"https://harbor.test/v2/hub{options_text}")
     mirrors = Mirrors((MIRROR, second_url), upstream=upstream, options={second_url: options})
 
@@ -114,6 +139,8 @@ def test_a_second_mirror_resolves_tags_only_if_its_options_allow_it(
 
 
 # -- headers and the token --
+# containerd identifies itself to Rykte with a secret *token* in the header `Authorization`. Only the first mirror is
+# Rykte, so no other host may get the token.
 
 
 def test_the_mirror_gets_the_configured_headers() -> None:
@@ -122,7 +149,7 @@ def test_the_mirror_gets_the_configured_headers() -> None:
     assert settings["host"][MIRROR]["header"] == {"Authorization": "Basic eA=="}
 
 
-def test_only_the_first_mirror_gets_the_token_in_place_of_another_authorization() -> None:
+def test_the_token_replaces_the_authorization_of_the_first_mirror_only() -> None:
     mirrors = Mirrors((MIRROR, CACHE), token="Bearer t", header={"authorization": "Basic eA==", "X-A": "b"})
 
     settings = _plan_settings(Registry.parse("reg.test"), mirrors, original=b'[host."https://old.test"]\n')
@@ -142,7 +169,7 @@ REGISTRY_IN_THE_MIRROR = Registry(DOCTOR_REGISTRY, server=MIRROR)
 
 
 @pytest.mark.parametrize("upstream", [True, False], ids=["usual", "air gap"])
-def test_the_server_gets_the_token_if_it_is_the_mirror(upstream: bool) -> None:
+def test_a_server_that_is_the_mirror_gets_the_token(upstream: bool) -> None:
     settings = _plan_settings(REGISTRY_IN_THE_MIRROR, Mirrors((MIRROR,), token="Bearer t", upstream=upstream))
 
     assert settings["server"] == MIRROR
@@ -150,6 +177,7 @@ def test_the_server_gets_the_token_if_it_is_the_mirror(upstream: bool) -> None:
 
 
 def test_the_operators_server_replaces_ours_and_gets_no_token() -> None:
+    """Without an original, the token is in the server's `header`. It must not stay there for another server."""
     token = bearer_header(b"key")
     mirrors = Mirrors((MIRROR,), token=token)
     assert _plan_settings(REGISTRY_IN_THE_MIRROR, mirrors)["header"] == {"Authorization": token}
@@ -163,6 +191,7 @@ def test_the_operators_server_replaces_ours_and_gets_no_token() -> None:
 
 
 # -- the operator's settings --
+# The hosts of the original must go on working as before, only behind the mirror.
 
 
 def test_the_operators_hosts_follow_the_mirror_with_all_their_options() -> None:
@@ -186,17 +215,17 @@ skip_verify = true
     assert settings["skip_verify"] is True
 
 
-def test_an_operators_host_that_is_the_mirror_moves_to_the_front_and_keeps_its_other_options() -> None:
+def test_an_original_that_names_the_mirror_is_merged_into_the_first_host() -> None:
     original = f'[host."https://a.test"]\n[host."{MIRROR}"]\nca = "x.crt"\ncapabilities = ["push"]\n'
 
     hosts = _plan_settings(original=original.encode())["host"]
 
     assert list(hosts) == [MIRROR, "https://a.test", DOCKER_HUB_SERVER, LAST_ENTRY]
-    assert hosts[MIRROR] == {"ca": "x.crt", **MIRRORS.host_options(MIRROR)}
+    assert hosts[MIRROR] == {"ca": "x.crt", **ONE_MIRROR.host_options(MIRROR)}  # our capabilities replace "push"
 
 
-def test_an_operators_host_that_is_a_second_mirror_stays_as_it_is() -> None:
-    """Our options would keep the host from resolving tags, and it may be the only one that can."""
+def test_a_second_mirror_keeps_the_options_that_the_original_gave_it() -> None:
+    """Rykte's options for a second mirror forbid tags, but this host may be the only one that can resolve them."""
     original = f'[host."{CACHE}"]\nca = "x"\n'
 
     settings = _plan_settings(mirrors=Mirrors((MIRROR, CACHE)), original=original.encode())
@@ -205,9 +234,10 @@ def test_an_operators_host_that_is_a_second_mirror_stays_as_it_is() -> None:
 
 
 def test_the_certificates_in_the_directory_are_named_in_alphabetical_order() -> None:
+    """containerd finds certificates by itself only in a directory without a hosts.toml. A new file must name them."""
     files = ("ca.crt", "client.cert", "client.key", "client-2.cert", "b.crt", "README")
 
-    settings = _parse_toml(hosts_toml(DOCKER_HUB, MIRRORS, OriginalSettings(certificate_files=files)))
+    settings = _parse_toml(hosts_toml(DOCKER_HUB, ONE_MIRROR, OriginalSettings(certificate_files=files)))
 
     assert settings["ca"] == ["b.crt", "ca.crt"]
     assert settings["client"] == [
@@ -216,7 +246,8 @@ def test_the_certificates_in_the_directory_are_named_in_alphabetical_order() -> 
     ]
 
 
-def test_relative_paths_that_are_copied_from_the_default_still_lead_there() -> None:
+def test_relative_paths_copied_from_the_default_directory_still_lead_there() -> None:
+    """A registry that gets its own directory no longer uses `_default`, so its file takes over those settings."""
     original = b"""\
 ca = "r.crt"
 [host."https://a.test"]
@@ -253,11 +284,15 @@ client = [["c.crt", ""], ["k/d.crt", "d.key"]]
         ),
     ],
 )
-def test_a_host_without_a_table_of_its_own_gets_none(line: str, operators_order: list[str]) -> None:
-    """containerd 2 skips such a host, and must go on doing so. It may be the server, so there is no last entry."""
+def test_a_host_written_without_a_table_header_stays_without_one(line: str, operators_order: list[str]) -> None:
+    """TOML can also define a host in a line below `[host]`, without a header `[host."URL"]`.
+
+    containerd 2 skips such a host, so a header would make it ask a host that it has never asked. The skipped host might
+    also have the server's URL, and so take the place of the server's copy. That is why the file gets no last entry.
+    """
     original = f'[host."https://first.test"]\n[host]\n{line}\n[host."https://last.test"]\n'
 
-    text = _plan_text(original=original.encode())
+    text = _plan_bytes(original=original.encode())
 
     assert list(_parse_toml(text)["host"]) == [MIRROR, *operators_order]
     assert hosts_with_tables(text) == {MIRROR, "https://first.test", "https://last.test"}
@@ -266,8 +301,11 @@ def test_a_host_without_a_table_of_its_own_gets_none(line: str, operators_order:
 @pytest.mark.parametrize(
     "header_template", ["Authorization = '{token}'", "authorization = ['{token}']"], ids=["a string", "a list"]
 )
-def test_a_host_with_any_token_of_rykte_is_dropped_as_the_mirror_of_another_node(header_template: str) -> None:
-    """A node's boot script may name such mirrors, and the cluster's key may have changed since."""
+def test_the_mirror_of_another_node_is_recognized_by_its_token_and_dropped(header_template: str) -> None:
+    """A boot script may name the mirrors of other nodes, for the pulls before this node's own mirror runs.
+
+    The cluster's key may have changed since, so any token in Rykte's format counts. The cache's token has another one.
+    """
     old_token_of_rykte = header_template.format(token=bearer_header(b"old"))
     other_token = header_template.format(token=f"Bearer {'0' * 64}")
     original = f'[host."http://10.0.0.1:7950".header]\n{old_token_of_rykte}\n[host."{CACHE}".header]\n{other_token}\n'
@@ -278,7 +316,7 @@ def test_a_host_with_any_token_of_rykte_is_dropped_as_the_mirror_of_another_node
 
 
 def test_the_last_entry_of_another_nodes_mirror_is_dropped_too() -> None:
-    boot_file = _plan_text(mirrors=Mirrors(("http://10.0.0.1:7950",), token=bearer_header(b"old")))
+    boot_file = _plan_bytes(mirrors=Mirrors(("http://10.0.0.1:7950",), token=bearer_header(b"old")))
 
     settings = _plan_settings(original=boot_file)
 
@@ -293,6 +331,7 @@ ANY_TOML_VALUE = st.recursive(
     max_leaves=6,
 )
 #: containerd ignores options that it does not know, such as those of k3s, so they may have any value.
+#: `OPTIONS` has the names that it does know.
 ANY_UNKNOWN_OPTIONS = st.dictionaries(st.text(max_size=4).filter(lambda name: name not in OPTIONS), ANY_TOML_VALUE)
 
 
@@ -310,7 +349,7 @@ def test_any_settings_are_kept_and_a_second_pass_changes_nothing(
     except UnicodeEncodeError:
         return  # an option's name has a lone surrogate
 
-    text = _plan_text(original=original)
+    text = _plan_bytes(original=original)
 
     settings = _parse_toml(text)
     assert next(iter(settings["host"])) == MIRROR
@@ -318,10 +357,11 @@ def test_any_settings_are_kept_and_a_second_pass_changes_nothing(
         assert settings[name] == value
     for url in hosts.keys() - {MIRROR}:
         assert settings["host"][url] == hosts[url]
-    assert _plan_text(original=text) == text
+    assert _plan_bytes(original=text) == text
 
 
-# -- originals that are refused --
+# -- which originals are accepted (`schema.py`) --
+# containerd ignores a whole file for one mistake, and would then never ask the mirror. So such an original is refused.
 
 INVALID_FILES = [
     pytest.param(b"server = ", id="no value"),
@@ -340,14 +380,14 @@ INVALID_FILES = [
 @pytest.mark.parametrize("original", INVALID_FILES)
 def test_the_error_for_an_invalid_original_names_the_file_and_the_fix(original: bytes) -> None:
     with pytest.raises(MirrorError, match=r"/certs/docker\.io/hosts\.toml .*fix or remove it"):
-        _plan_text(original=original)
+        _plan_bytes(original=original)
 
 
 @pytest.mark.parametrize("original", INVALID_FILES)
 def test_an_invalid_default_is_refused_too(original: bytes) -> None:
-    """containerd may be able to read the file, and would stop doing so for a registry that gets its own."""
+    """containerd may understand a `_default` that Rykte does not. A registry's new file would hide those settings."""
     with pytest.raises(MirrorError, match=f"{ORIGINAL_PATH} is invalid"):
-        _plan_text(original=original, copied_from=DEFAULT)
+        _plan_bytes(original=original, copied_from=DEFAULT)
 
 
 def _file_with_dial_timeout(duration: str) -> bytes:
@@ -365,18 +405,21 @@ def test_a_dial_timeout_may_be_empty_or_any_duration_of_go(duration: str) -> Non
 
 
 @pytest.mark.parametrize("duration", ["1", "00", "-", ".s", "s", "1s0", "1s-1s", "1d", "1 s", "1.2.3s"])
-def test_a_dial_timeout_for_which_containerd_would_ignore_the_file_is_refused(duration: str) -> None:
+def test_a_dial_timeout_that_is_no_duration_of_go_is_refused(duration: str) -> None:
     with pytest.raises(MirrorError, match="has to be a duration"):
-        _plan_text(original=_file_with_dial_timeout(duration))
+        _plan_bytes(original=_file_with_dial_timeout(duration))
 
 
 @pytest.mark.parametrize("original", [b'server = "https://cache.test"\n', b'server = "cache.test/v2"\n'])
-def test_another_server_without_a_host_table_is_refused_unless_containerd_is_surely_2(original: bytes) -> None:
-    """containerd 1 ignores a file without `[host]` and asks the registry, while containerd 2 asks this server."""
-    assert "server" in _plan_settings(mirrors=MIRRORS_ON_CONTAINERD_2, original=original)
+def test_a_custom_server_without_a_host_table_needs_containerd_2(original: bytes) -> None:
+    """containerd 1 ignores a file without `[host]` and asks the registry, while containerd 2 asks the file's server.
+
+    Rykte adds hosts, so on containerd 1 it would bring a server into use that has been ignored until now.
+    """
+    assert "server" in _plan_settings(mirrors=ONE_MIRROR_ON_CONTAINERD_2, original=original)
 
     with pytest.raises(MirrorError, match=r"add the line \[host\]"):
-        _plan_text(mirrors=MIRRORS, original=original)
+        _plan_bytes(mirrors=ONE_MIRROR, original=original)
 
 
 @pytest.mark.parametrize(
@@ -386,18 +429,21 @@ def test_another_server_without_a_host_table_is_refused_unless_containerd_is_sur
         pytest.param(b'server = "https://registry-1.docker.io/v2"\n', id="the server is the registry"),
     ],
 )
-@pytest.mark.parametrize("mirrors", [MIRRORS, MIRRORS_ON_CONTAINERD_2], ids=["unknown version", "containerd 2"])
+@pytest.mark.parametrize("mirrors", [ONE_MIRROR, ONE_MIRROR_ON_CONTAINERD_2], ids=["unknown version", "containerd 2"])
 def test_a_server_that_all_versions_of_containerd_ask_is_accepted(original: bytes, mirrors: Mirrors) -> None:
     assert "server" in _plan_settings(mirrors=mirrors, original=original)
 
 
 def test_the_key_server_in_capitals_is_refused() -> None:
-    """A copy of the wrong server would bypass the operator's cache."""
+    """Only some versions of containerd read `Server`. A copy of the wrong server would bypass the operator's cache."""
     with pytest.raises(MirrorError, match="`Server`: write it in lower case"):
-        _plan_text(mirrors=MIRRORS_ON_CONTAINERD_2, original=b'Server = "https://cache.test"\n[host]\n')
+        _plan_bytes(mirrors=ONE_MIRROR_ON_CONTAINERD_2, original=b'Server = "https://cache.test"\n[host]\n')
 
 
-# -- IPv6: containerd 1 ignores a file that has such an address in the name of a table --
+# -- IPv6 --
+# containerd 1 ignores a file with a header such as `[host."http://[fd00::1]:5000"]`, so it needs the same settings in
+# another syntax. `Mirrors(containerd=…)` chooses the syntax for a mirror. That number is only the option
+# `--containerd`, which may be wrong, so an IPv6 address of a registry needs the proof `is_surely_2`.
 
 IPV6_MIRROR = "http://[fd00::1]:5000"
 
@@ -414,7 +460,7 @@ def test_an_ipv6_mirror_has_the_same_settings_for_both_versions(containerd: int,
     mirrors = Mirrors(urls, containerd=containerd, header={"X A": "b", "Authorization": "Basic eA=="})
     original = f'ca = "x.crt"\n[header]\nX = "1"\n[host."{CACHE}"]\nca = "c.crt"\n'
 
-    text = _plan_text(mirrors=mirrors, original=original.encode())
+    text = _plan_bytes(mirrors=mirrors, original=original.encode())
 
     assert _has_ipv6_in_a_table_name(text) == has_ipv6_table
     settings = _parse_toml(text)
@@ -427,27 +473,30 @@ def test_an_ipv6_mirror_has_the_same_settings_for_both_versions(containerd: int,
 
 
 @pytest.mark.parametrize("original", [None, b'[host."https://cache.test"]\n'], ids=["no original", "a cache"])
-def test_an_ipv6_mirror_has_both_entries_in_the_same_order_for_both_versions(original: bytes | None) -> None:
-    for_1 = _plan_text(mirrors=Mirrors((IPV6_MIRROR,), containerd=1, token="Bearer t"), original=original)
-    for_2 = _plan_text(mirrors=Mirrors((IPV6_MIRROR,), containerd=2, token="Bearer t"), original=original)
+def test_both_versions_get_an_ipv6_mirrors_hosts_in_the_same_order(original: bytes | None) -> None:
+    file_for_version_1 = _plan_bytes(mirrors=Mirrors((IPV6_MIRROR,), containerd=1, token="Bearer t"), original=original)
+    file_for_version_2 = _plan_bytes(mirrors=Mirrors((IPV6_MIRROR,), containerd=2, token="Bearer t"), original=original)
 
-    assert not _has_ipv6_in_a_table_name(for_1)
-    assert b"/last/v2" in for_1
-    assert list(_parse_toml(for_1)["host"]) == list(_parse_toml(for_2)["host"])
+    assert not _has_ipv6_in_a_table_name(file_for_version_1)
+    assert b"/last/v2" in file_for_version_1
+    assert list(_parse_toml(file_for_version_1)["host"]) == list(_parse_toml(file_for_version_2)["host"])
 
 
 def test_an_ipv6_registry_gets_a_last_entry_only_if_containerd_is_surely_2() -> None:
+    """A last entry needs a copy of the server, whose table would have the IPv6 address in its header."""
     registry = Registry.parse("[fd00::1]:5000")
 
-    assert LAST_ENTRY in _plan_settings(registry, MIRRORS_ON_CONTAINERD_2)["host"]
-    assert LAST_ENTRY not in _plan_settings(registry, MIRRORS)["host"]
+    assert LAST_ENTRY in _plan_settings(registry, ONE_MIRROR_ON_CONTAINERD_2)["host"]
+    assert LAST_ENTRY not in _plan_settings(registry, ONE_MIRROR)["host"]
 
 
-# -- an air gap (`--no-upstream`) --
+# -- an air gap --
+# With `--no-upstream` (`upstream=False`), containerd must ask nothing but the mirrors.
 
 
 @pytest.mark.parametrize("registry", [DOCKER_HUB, Registry.parse(DEFAULT)], ids=["a registry", "the default"])
-def test_an_air_gap_has_only_the_mirrors_and_the_last_of_them_is_the_server(registry: Registry) -> None:
+def test_in_an_air_gap_the_last_mirror_replaces_the_registry_as_server(registry: Registry) -> None:
+    """containerd always asks the server in the end, so only another server keeps it away from the registry."""
     mirrors = Mirrors((MIRROR, CACHE), upstream=False, header={"X": "1"})
 
     settings = _plan_settings(registry, mirrors, original=b'ca = "x"\n[host."https://other.test"]\n')

@@ -1,7 +1,12 @@
 """A property test of the whole package: whatever an operator does to the files, Rykte leaves no trace of itself.
 
-A *history* is a random sequence of the operator's edits, of `mirror add`, and of `mirror remove`. The test applies it
-to one certs directory, and only the edits to a *control* directory, which so shows what would be there without Rykte.
+`rykte mirror add` edits containerd's hosts.toml files, of which there is one in each registry's directory, and one in
+`_default` for all other registries. `mirror remove` undoes that. In between, the operator may edit the same files.
+
+A *history* is a random sequence of such edits and commands, for example: write a file, add, append a line, remove. The
+test applies it to one certs directory. A second one, the *control*, gets only the edits, and so shows what would be
+there without Rykte. After `remove`, both must be equal. After `add`, the settings must be those of a first install on
+a copy of the control.
 """
 
 import shutil
@@ -21,7 +26,8 @@ from app.hosts.mirrors import Mirrors
 from app.hosts.registries import Registry
 from tests.app.hosts.certs_dir import FileSystemWithoutFsync
 
-#: `mirror add` creates a directory for this registry, with the settings of `_default`.
+#: Rykte has *learned* that the node pulls from this registry. So `mirror add` creates a directory for it, with the
+#: settings of `_default`.
 LEARNED_REGISTRY = "learned.test"
 FILE_WITH_CACHE = (
     b'# ticket 12\nserver = "https://old.test"\n\n# our cache\n[host."https://cache.test"]\n  ca = "ca.pem"\n'
@@ -44,7 +50,8 @@ def write_private_file(certs: Path, directory: str, text: bytes) -> None:
 
 
 def append_to_file(certs: Path, directory: str, text: bytes) -> None:
-    # If `_default` and a learned file got the very same text, Rykte would take that for `append_to_all_files`.
+    # If `_default` and a learned file get the very same text, Rykte assumes that a script has appended it to all files,
+    # and does not count the learned file as the operator's. The comment makes each file's text different.
     unique_text = text + f"# for {directory}\n".encode()
     (certs / directory).mkdir(exist_ok=True)
     with (certs / directory / "hosts.toml").open("ab") as file:
@@ -52,7 +59,7 @@ def append_to_file(certs: Path, directory: str, text: bytes) -> None:
 
 
 def append_to_all_files(certs: Path, _directory: str, text: bytes) -> None:
-    # The loop reaches our `_default`, so the control directory needs such a file too.
+    # `mirror add` has created a `_default`, to which the loop below appends. The control needs one to get the text too.
     (certs / "_default").mkdir(exist_ok=True)
     (certs / "_default/hosts.toml").touch()
     for path in certs.glob(ALL_FILES):
@@ -84,15 +91,19 @@ class Edit(NamedTuple):
 
 
 class Add(NamedTuple):
+    """A run of `mirror add`."""
+
     mirrors: Mirrors
 
 
 class Remove:
-    pass
+    """A run of `mirror remove`."""
 
 
+#: The node is known to have containerd 2, for which `mirror add` refuses fewer of the operator's files.
 MIRRORS = Mirrors(("http://127.0.0.1:7950",), token=bearer_header(b"key"), is_surely_2=True)
 ADD = Add(MIRRORS)
+#: With `--no-upstream`, the files name nothing but the mirror, so the operator's hosts have to be disabled in them.
 ADD_AIR_GAP = Add(replace(MIRRORS, upstream=False))
 
 ANY_COMMAND = st.sampled_from([ADD, ADD, ADD, ADD_AIR_GAP, Remove()])  # the usual command is the most likely
@@ -125,7 +136,7 @@ def _install(certs: Path, mirrors: Mirrors) -> None:
 
 
 def _settings_by_directory(certs: Path) -> dict[str, object]:
-    """Return what containerd reads in each directory: the settings and the order of the hosts, or else None."""
+    """Return what containerd reads in each directory: the settings and the hosts' order. None means no valid file."""
     found: dict[str, object] = {}
     for directory in certs.glob("[!.]*"):
         try:
@@ -154,7 +165,7 @@ def _add_and_compare_with_fresh_install(certs: Path, control: Path, mirrors: Mir
 def _remove_and_compare(certs: Path, control: Path) -> None:
     changes = HostsFiles(certs, FileSystemWithoutFsync()).remove()
 
-    assert [change.message for change in changes if change.message] == []
+    assert [change.message for change in changes if change.message] == []  # no warnings or errors
     assert _contents_by_path(certs) == _contents_by_path(control)  # so no token is left
 
 
@@ -165,6 +176,7 @@ def _assert_no_wider_modes(certs: Path, control: Path) -> None:
 
 
 @given(st.lists(ANY_EDIT | ANY_COMMAND, min_size=6, max_size=20))
+# The examples cover a script that appends to every hosts.toml, including those that Rykte has created.
 @example(
     [
         Edit(write_file, "_default", FILE_WITH_CACHE),

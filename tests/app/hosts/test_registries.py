@@ -1,4 +1,8 @@
-"""Tests for `Registry`: how `--registry` is parsed, and in which directories containerd looks for its hosts.toml."""
+"""Tests for `Registry`: how `--registry` is parsed, and in which directories containerd looks for its hosts.toml.
+
+A `Registry` has a `host`, as it appears in the names of images, and a `server`: the URL of its API, or None if that is
+left to containerd. The name `_default` stands for all registries that have no directory of their own.
+"""
 
 from pathlib import Path
 
@@ -85,8 +89,11 @@ def test_the_directory_with_underscores_comes_first_as_in_containerd() -> None:
         pytest.param("/a:/b", "/c", [], id="not in the path"),
     ],
 )
-def test_later_directories_are_those_that_follow_ours_in_the_config_path(
+def test_later_directories_follow_our_directory_in_the_config_path(
     config_path: str | None, our_directory: str, expected: list[str]
 ) -> None:
-    """containerd takes the first match, so our files can hide only these directories."""
+    """containerd's `config_path` lists the places of hosts.toml files, and containerd takes the first match.
+
+    So a file that Rykte writes into its place (`our_directory`) can make containerd ignore files in the later ones.
+    """
     assert later_directories(config_path, Path(our_directory)) == [Path(directory) for directory in expected]

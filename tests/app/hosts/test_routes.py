@@ -1,8 +1,16 @@
 """Tests for *routes*: what a hosts.toml says about the hosts that containerd asks apart from the mirror.
 
-The mirror resolves a tag only if all hosts that normally do so are down. To find that out, it has containerd *check*
-each of them, with a *check file*: a hosts.toml that names only this host. The tests also drive `lookup.py`, which reads
-the routes of a whole directory, and `checks.py`, which writes the check files.
+The *mirror* is Rykte on this node. It resolves a tag only if all hosts that normally do so are down, such as the
+registry and the operator's caches. Those hosts are the registry's route. To find out whether one is down, the mirror
+has containerd *check* it, with a *check file*: a hosts.toml that names only this host, with its certificates and
+headers. For example, a file for a.test with one cache gives two check files: for the cache, and for a.test itself.
+
+The mirror is usually in a file twice, and must not be checked. Its *plain entry* comes first, and is recognized by its
+secret token. Its *last entry* (`/last/v2`) follows all other hosts. A *single entry* (`/single/v2`) replaces both on
+nodes where the hosts' order can't be chosen. After all hosts, containerd asks the file's *server*: by default, the
+registry.
+
+The tests also cover `lookup.py`, which reads the routes of a whole directory, and `checks.py`, which writes the files.
 """
 
 import stat
@@ -24,7 +32,7 @@ from tests.app.hosts.certs_dir import write_hosts
 MIRROR = "http://127.0.0.1:7950"
 TOKEN = bearer_header(b"key")
 
-# The tests join their files from these pieces. An *entry* is a host that is the mirror.
+# The tests join their files from these pieces.
 PLAIN_ENTRY = f'[host."{MIRROR}".header]\nAuthorization = "{TOKEN}"\n'
 LAST_ENTRY = f'[host."{MIRROR}/last/v2"]\n'
 SINGLE_ENTRY = f'[host."{MIRROR}/single/v2"]\n'
@@ -40,7 +48,7 @@ CACHE_API = "http://c/v2"
 # -- the hosts to check --
 
 
-def _parse_file_of_a_test(text: str) -> tuple[Route, list[str]]:
+def _parse_route_and_checked_urls(text: str) -> tuple[Route, list[str]]:
     """Return the route of a hosts.toml for the registry a.test, and the URLs in its check files, in order."""
     route, check_files = parse_route("a.test", text.encode())
     checked_urls: list[str] = []
@@ -57,8 +65,8 @@ def _parse_file_of_a_test(text: str) -> tuple[Route, list[str]]:
         pytest.param(SINGLE_ENTRY, id="a single entry"),
     ],
 )
-def test_the_registry_is_the_one_host_if_the_file_has_only_our_entries(text: str) -> None:
-    route, checked_urls = _parse_file_of_a_test(text)
+def test_only_the_registry_is_checked_if_the_file_has_no_cache(text: str) -> None:
+    route, checked_urls = _parse_route_and_checked_urls(text)
 
     assert checked_urls == [REGISTRY_API]
     assert route.has_one_host is True
@@ -101,7 +109,7 @@ def test_the_registry_is_the_one_host_if_the_file_has_only_our_entries(text: str
     ],
 )
 def test_each_other_host_that_resolves_tags_is_checked(text: str, expected_urls: list[str]) -> None:
-    route, checked_urls = _parse_file_of_a_test(text)
+    route, checked_urls = _parse_route_and_checked_urls(text)
 
     assert checked_urls == expected_urls
     assert route.has_one_host is False
@@ -109,7 +117,7 @@ def test_each_other_host_that_resolves_tags_is_checked(text: str, expected_urls:
 
 @pytest.mark.parametrize("text", ["", "[host", "host = 7", "host.x = 7", 'server = "http://["\n' + PLAIN_ENTRY])
 def test_an_invalid_file_has_no_host_to_check(text: str) -> None:
-    route, checked_urls = _parse_file_of_a_test(text)
+    route, checked_urls = _parse_route_and_checked_urls(text)
 
     assert checked_urls == []
     assert route.has_one_host is False
@@ -137,6 +145,8 @@ def test_a_missing_certs_directory_has_no_routes(tmp_path: Path) -> None:
 
 
 # -- where the mirror may ask containerd for a pod's pull secret --
+# The mirror may ask only at a last entry that is on this node, and that containerd reaches after all checked hosts.
+# `secret_address` is the address of that entry, or None.
 
 
 @pytest.mark.parametrize(
@@ -151,7 +161,7 @@ def test_a_missing_certs_directory_has_no_routes(tmp_path: Path) -> None:
         pytest.param(REGISTRY_HOST + '[host."http://[::1]:7950/last/v2"]', "[::1]:7950", id="IPv6"),
     ],
 )
-def test_a_last_entry_on_loopback_after_all_checked_hosts_may_ask_for_a_secret(text: str, address: str) -> None:
+def test_a_last_entry_on_loopback_may_ask_for_a_secret(text: str, address: str) -> None:
     assert parse_route("a.test", text.encode()).route.secret_address == address
 
 
@@ -173,6 +183,8 @@ def test_no_other_entry_may_ask_for_a_secret(directory: str, text: str) -> None:
 
 
 # -- the check files --
+# containerd repeats its requests to the host that it asks last, which would triple the time of a check. So a check
+# file's server is `DEAD_END`, an address at which nothing listens.
 
 FILE_WITH_OPTIONS = f"""\
 CA = "ca.crt"
@@ -192,7 +204,8 @@ def _check_directories(certs: Path, registry: str) -> list[Path]:
     return [certs / CHECKS_DIRECTORY / host.label for host in read_routes(certs)[registry].hosts]
 
 
-def test_a_check_file_has_the_options_of_its_host_and_is_only_for_root(tmp_path: Path) -> None:
+def test_a_check_file_has_the_options_of_its_host(tmp_path: Path) -> None:
+    """These may be secret, such as a header, so only the file's owner may read it."""
     write_hosts(tmp_path, "a.test", FILE_WITH_OPTIONS)
 
     _add_mirror_with_checks(tmp_path)
@@ -201,6 +214,7 @@ def test_a_check_file_has_the_options_of_its_host_and_is_only_for_root(tmp_path:
     cache_options = {"header": {"Key": "secret"}, "rewrite": {"^a": "b"}, "override_path": True}
     assert tomllib.loads(cache_file.read_text()) == {"server": DEAD_END, "host": {CACHE_API: cache_options}}
 
+    # The options at the top of the operator's file belong to the registry. Their relative paths still lead there.
     registry_options = {
         "ca": "../../../a.test/ca.crt",
         "client": [["../../../a.test/a.pem", "/a.key"]],

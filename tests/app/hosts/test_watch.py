@@ -1,10 +1,17 @@
-"""Tests for the *watch*, which runs `mirror add` at its start, and again when other programs change the files.
+"""Tests for the *watch*, which keeps the mirror (Rykte on this node) in containerd's hosts.toml files.
 
-The watch polls the certs directory. It acts on a change only when that has *settled*, that is, when two polls in a row
-have seen the same. So a change just before the first poll causes a run at the second. A run that has changed files
-exits with `UNCONFIRMED`, and a later run confirms the result.
+`rykte mirror add` writes the mirror into these files, but other programs rewrite them: k3s does at each restart. So the
+watch runs that command at its start, and again after each change, until `mirror remove` or a signal ends it.
 
-Most tests use `WatchedNode`, with real files and virtual time. Those at the end start the real command.
+The watch polls the certs directory. A file may be half written, so the watch acts on a change only when that has
+*settled*, that is, when two polls in a row have seen the same. For example, a change just before the first poll causes
+a run at the second. A run that has changed files exits with `UNCONFIRMED`, and a later run confirms the result.
+
+The mirror also keeps a list of the registries that the node pulls from. Each of these *learned* registries gets a file
+with the settings of `_default`, so a new list causes a run too.
+
+Most tests use `WatchedNode`, with real files and virtual time. They pass it a list of actions, of which it performs one
+before each poll. The tests at the end start the real command.
 """
 
 import re
@@ -235,7 +242,7 @@ def test_a_file_that_is_still_being_written_is_left_alone(node: WatchedNode) -> 
     assert "cache.test" in node.read_file("reg.test")
 
 
-def test_a_program_that_keeps_undoing_our_change_causes_one_run_per_retry_interval(node: WatchedNode) -> None:
+def test_a_fight_over_a_file_causes_one_run_per_retry_interval(node: WatchedNode) -> None:
     restore_their_file = partial(node.write_file, "reg.test")
 
     node.keep_watching([restore_their_file, do_nothing] * 30)  # five minutes
@@ -270,7 +277,7 @@ def test_a_file_that_never_settles_does_not_delay_the_others(node: WatchedNode, 
     assert caches_in_learned_file == ["one", "two", "one"]
 
 
-def test_an_unconfirmed_run_is_repeated_without_a_change_until_it_works(node: WatchedNode) -> None:
+def test_an_unconfirmed_run_is_repeated_even_if_nothing_changes(node: WatchedNode) -> None:
     exit_codes = [UNCONFIRMED, UNCONFIRMED, 0]
     time_for_a_needless_fourth_run = [do_nothing] * 30
 
@@ -343,7 +350,7 @@ def test_a_run_that_has_already_begun_does_not_undo_remove(node: WatchedNode) ->
     assert MIRROR not in node.read_file("k3s.test")
 
 
-def test_a_new_watch_does_not_take_the_old_ones_withdrawal_for_remove(node: WatchedNode) -> None:
+def test_a_new_watch_keeps_running_after_the_old_watch_withdraws(node: WatchedNode) -> None:
     """A watch *withdraws* when its pod stops: it restores the files, but the next pod must write them again."""
     node.watch_file.poll_removal()  # the new watch has opened the file already
     HostsFiles(node.certs_dir).withdraw()
@@ -354,7 +361,7 @@ def test_a_new_watch_does_not_take_the_old_ones_withdrawal_for_remove(node: Watc
     assert MIRROR in node.read_file("k3s.test")
 
 
-def test_of_two_watches_only_the_one_that_ends_last_gets_the_exclusive_lock(tmp_path: Path) -> None:
+def test_only_the_last_of_two_watches_gets_the_exclusive_lock(tmp_path: Path) -> None:
     """The lock allows the clean-up. In a surge upgrade, the old pod must leave the files to the new one."""
     with closing(WatchFile(str(tmp_path))) as old, closing(WatchFile(str(tmp_path))) as new:
         assert old.poll_removal() is False
@@ -395,7 +402,7 @@ def _uninstall_spegel(node: WatchedNode) -> None:
         path.rename(node.certs_dir / path.name)
 
 
-def test_after_talos_has_deleted_our_files_the_watch_writes_them_and_still_notices_remove(node: WatchedNode) -> None:
+def test_the_watch_recovers_after_talos_has_deleted_our_files(node: WatchedNode) -> None:
     def check_files_and_remove() -> None:
         assert MIRROR in node.read_file("_default")
         assert MIRROR in node.read_file("k3s.test")

@@ -1,6 +1,11 @@
-"""`LocalBody` sends a span of a trusted blob to a client's socket.
+"""Tests for `LocalBody`, which sends a range of a blob's bytes (a `Span`) to a client's socket.
 
-It uses sendfile(2) if the blob has a file. It sends in *slices*, between which other requests can run.
+It uses sendfile(2) if the blob has a file, and otherwise reads and writes the bytes itself. All requests share one
+thread, so a large layer must not hold up the others. A body therefore sends in *slices* of 1 MiB (`SLICE_BYTES`), and
+between them waits for its *turn*, which the `FairScheduler` gives to each running body.
+
+The digests of the blobs here count as checked. `test_body_during_verification.py` has the blobs that are still being
+hashed.
 """
 
 import os
@@ -27,8 +32,6 @@ CONTENT = bytes(range(256)) * (SLICE_BYTES // 256) * 3 + b"tail"
 
 
 class BlobThatFailsHalfway(MemoryBlob):
-    """A blob with a read error in the middle."""
-
     def pread(self, count: int, offset: int) -> bytes:
         if offset >= self.size // 2:
             raise StoreUnavailable("the disk is gone")
@@ -48,14 +51,14 @@ def make_body(blob: Blob, span: Span) -> LocalBody:
     return LocalBody(blob, span, FairScheduler(), verification=None, on_read_error=lambda _reason: None)
 
 
-def make_scheduled_body(blob: Blob, scheduler: FairScheduler) -> LocalBody:
+def make_body_of_whole_blob(blob: Blob, scheduler: FairScheduler) -> LocalBody:
     return LocalBody(blob, Span(0, blob.size), scheduler, verification=None, on_read_error=pytest.fail)
 
 
 def file_blob(path: Path, content: bytes, *, claimed_size: int | None = None) -> FileBlob:
     path.write_bytes(content)
     size = len(content) if claimed_size is None else claimed_size
-    return FileBlob(os.open(path, os.O_RDONLY), size, state=())
+    return FileBlob(os.open(path, os.O_RDONLY), size, state=())  # only a verifier would look at the state
 
 
 def send_and_receive(body: LocalBody, connection: SocketPair) -> bytes:
@@ -103,6 +106,7 @@ def test_exactly_the_requested_span_is_sent(span: Span, storage: str, tmp_path: 
 def test_a_body_that_runs_alone_has_larger_slices(
     other_bodies: int, slice_bytes: int, tmp_path: Path, connection: SocketPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Large slices are faster. They hold up nobody if no other body is running and the file is in the page cache."""
     slice_sizes = []
     real_sendfile = os.sendfile
 
@@ -111,11 +115,13 @@ def test_a_body_that_runs_alone_has_larger_slices(
         return real_sendfile(to_fd, from_fd, offset, count)
 
     monkeypatch.setattr(os, "sendfile", recording_sendfile)
-    monkeypatch.setattr(os, "RWF_NOWAIT", 0, raising=False)  # all bytes count as cached, also if Python lacks the flag
+    # The body probes the page cache by a read with this flag, which fails instead of waiting for the disk. With the
+    # flag set to 0, the read always succeeds, so the file counts as cached.
+    monkeypatch.setattr(os, "RWF_NOWAIT", 0, raising=False)
     content = CONTENT * 4
     scheduler = FairScheduler()
     scheduler.running_bodies = other_bodies
-    body = make_scheduled_body(file_blob(tmp_path / "blob", content), scheduler)
+    body = make_body_of_whole_blob(file_blob(tmp_path / "blob", content), scheduler)
 
     received = send_and_receive(body, connection)
 
@@ -125,17 +131,19 @@ def test_a_body_that_runs_alone_has_larger_slices(
 
 
 def test_a_file_that_sendfile_refuses_is_read_and_sent(connection: SocketPair) -> None:
-    class BlobWithoutSendfile(MemoryBlob):
-        """A blob whose file descriptor does not work with sendfile(2)."""
+    fd = os.eventfd(0)  # a valid descriptor that sendfile(2) refuses, as it does the files of some file systems
 
+    class BlobWithoutSendfile(MemoryBlob):
         def fileno(self) -> int:  # type: ignore[override]
             return fd
 
-    fd = os.eventfd(0)
     try:
         assert send_and_receive(make_body(BlobWithoutSendfile(b"content"), Span(0, 7)), connection) == b"content"
     finally:
         os.close(fd)
+
+
+# -- failures: a fault of the blob raises `Interrupted`, and a fault of the client an `OSError` --
 
 
 def test_a_file_that_is_too_short_interrupts_the_body(tmp_path: Path, connection: SocketPair) -> None:
@@ -168,9 +176,7 @@ def test_a_client_that_has_disconnected_causes_an_os_error(
         body.send_to(server)
 
 
-def test_a_client_that_reads_nothing_ends_the_body_after_the_sockets_timeout(
-    tmp_path: Path, connection: SocketPair
-) -> None:
+def test_a_client_that_reads_nothing_causes_a_timeout(tmp_path: Path, connection: SocketPair) -> None:
     server, _client = connection
     server.settimeout(0.01)
     body = make_body(file_blob(tmp_path / "blob", CONTENT), Span(0, len(CONTENT)))
@@ -178,10 +184,14 @@ def test_a_client_that_reads_nothing_ends_the_body_after_the_sockets_timeout(
     with closing(body), pytest.raises(TimeoutError):
         body.send_to(server)
 
-    assert 0 < body.sent < len(CONTENT)
+    assert 0 < body.sent < len(CONTENT)  # as much as fits into the socket's buffer
 
 
-def test_the_first_slice_is_small_so_that_the_client_soon_has_bytes(tmp_path: Path, connection: SocketPair) -> None:
+# -- taking turns --
+
+
+def test_the_first_slice_has_only_64_kib(tmp_path: Path, connection: SocketPair) -> None:
+    """A small first slice gives the client its first bytes soon, even if many bodies are waiting for their turn."""
     sent_bytes_at_each_wait: list[int] = []
 
     class RecordingScheduler(FairScheduler):
@@ -189,13 +199,14 @@ def test_the_first_slice_is_small_so_that_the_client_soon_has_bytes(tmp_path: Pa
             sent_bytes_at_each_wait.append(body.sent)
             super().wait_for_turn(sent_slices)
 
-    body = make_scheduled_body(file_blob(tmp_path / "blob", CONTENT), RecordingScheduler())
+    body = make_body_of_whole_blob(file_blob(tmp_path / "blob", CONTENT), RecordingScheduler())
 
     assert send_and_receive(body, connection) == CONTENT
     assert sent_bytes_at_each_wait[0] == 64 * 1024
 
 
 def test_other_greenlets_run_between_the_slices_of_a_body(tmp_path: Path, connection: SocketPair) -> None:
+    """The body is started first. If it never yielded, it would also finish first."""
     order: list[str] = []
     server, client = connection
     body = make_body(file_blob(tmp_path / "blob", CONTENT), Span(0, len(CONTENT)))

@@ -1,7 +1,12 @@
-"""A large blob is sent while it is still being hashed (`app/local/body.py` with `verifier.py` and `hashing.py`).
+"""Tests for sending a large blob while it is still being hashed (`body.py` with `verifier.py` and `hashing.py`).
 
-The body stays behind that *verification*, and holds back its last `TAIL_BYTES` until the result is known. So a client
-never gets all of a damaged blob. `receive` sends a body, and returns the client's bytes and the body's error, or None.
+Before Rykte serves a blob from containerd's store for the first time, it checks the digest. This *verification* takes
+seconds for a large layer, so the response begins meanwhile. A client must still never get all of a damaged blob. So the
+response's body keeps pace with the hashing, and holds back its last 128 KiB (`TAIL_BYTES`) until the result is known.
+If the digest is wrong, the body ends early, and the store *quarantines* the blob: it no longer offers it.
+
+A `Span` is the range of bytes that a client has requested. `receive` sends a body through a socket, and returns the
+bytes that arrived and the body's error, or None.
 """
 
 import os
@@ -21,20 +26,20 @@ from lab.fakes.store import FakeStore, MemoryBlob
 from lab.waiting import wait_until
 from tests.app.fetch.clients import receive
 
-#: Hashing it takes several steps.
+#: A good 24 MiB. A verification hashes at most 8 MiB (`STEP_BYTES`) at a time, so it needs several steps for this.
 CONTENT = bytes(range(256)) * (3 * STEP_BYTES // 256) + b"the end"
 DIGEST = Digest.of(CONTENT)
 DAMAGED_CONTENT = CONTENT[:-1] + b"!"
 SPANS = {
     "whole": Span(0, len(CONTENT)),
     "middle": Span(1000, 2000),
-    "end": Span(len(CONTENT) - 10_000_000, len(CONTENT)),
+    "end": Span(len(CONTENT) - 10_000_000, len(CONTENT)),  # longer than a step, and aligned with none
     "nothing": Span(5, 5),
 }
 
 
-class UnverifiedBlob:
-    """A store that lists `CONTENT`, but really has `stored_bytes`, and the store's verifier."""
+class NodeWithOneBlob:
+    """A node whose store has `stored_bytes` under the digest of `CONTENT`, and has not verified them yet."""
 
     def __init__(self, stored_bytes: bytes, *, has_files: bool = True) -> None:
         self.store = FakeStore(has_files=has_files)
@@ -53,44 +58,50 @@ class UnverifiedBlob:
 
 @pytest.fixture(params=[True, False], ids=["from a file", "through containerd"])
 def has_files(request: pytest.FixtureRequest) -> bool:
+    """Whether Rykte can read the store's files itself, or has to request the bytes from containerd."""
     return bool(request.param)
+
+
+# -- a body is completed only if the whole blob is intact --
 
 
 @pytest.mark.parametrize("span_name", SPANS)
 def test_an_intact_blob_delivers_the_whole_span(has_files: bool, span_name: str) -> None:
     span = SPANS[span_name]
-    blob = UnverifiedBlob(CONTENT, has_files=has_files)
-    body = blob.open_body(span)
+    node = NodeWithOneBlob(CONTENT, has_files=has_files)
+    body = node.open_body(span)
 
     received, error = receive(body)
 
     assert error is None
     assert received == CONTENT[span.start : span.stop]
     assert body.sent == span.length
-    assert blob.read_errors == []
+    assert node.read_errors == []
 
 
 @pytest.mark.parametrize("span_name", ["whole", "middle", "end"])
 def test_a_damaged_blob_never_delivers_the_end_of_the_span(has_files: bool, span_name: str) -> None:
+    """Only the last byte is damaged. Even the span "middle" must fail, since a digest vouches only for a whole blob."""
     span = SPANS[span_name]
-    blob = UnverifiedBlob(DAMAGED_CONTENT, has_files=has_files)
+    node = NodeWithOneBlob(DAMAGED_CONTENT, has_files=has_files)
 
-    received, error = receive(blob.open_body(span))
+    received, error = receive(node.open_body(span))
 
     assert isinstance(error, Interrupted)
     assert len(received) <= max(0, span.length - TAIL_BYTES)
     assert CONTENT[span.start :].startswith(received)
-    assert blob.store.count_quarantined() == 1
+    assert node.store.count_quarantined() == 1
 
 
 def test_several_clients_share_one_verification() -> None:
-    blob = UnverifiedBlob(CONTENT)
-    bodies = [blob.open_body(SPANS["whole"]) for _ in range(3)]
+    node = NodeWithOneBlob(CONTENT)
+    bodies = [node.open_body(SPANS["whole"]) for _ in range(3)]
 
     for body in bodies:
         assert receive(body) == (CONTENT, None)
 
-    assert blob.metrics.registry.get_sample_value("rykte_verified_bytes_total", {"source": "local"}) == len(CONTENT)
+    # Three verifications would have hashed three times as many bytes.
+    assert node.metrics.registry.get_sample_value("rykte_verified_bytes_total", {"source": "local"}) == len(CONTENT)
 
 
 class WatchedBlob(MemoryBlob):
@@ -105,28 +116,34 @@ class WatchedBlob(MemoryBlob):
 
 @pytest.mark.parametrize("span_name", ["whole", "end"])
 def test_a_body_is_never_ahead_of_its_verification(span_name: str) -> None:
-    """When half of the blob is hashed, at most half of the body has been sent. The last bytes wait for the result."""
+    """When half of the blob is hashed, at most half of the body has been sent. The test itself plays the verifier."""
     span = SPANS[span_name]
     verification = Verification(DIGEST, MemoryBlob(CONTENT))
     blob = WatchedBlob(CONTENT)
     sending = gevent.spawn(receive, LocalBody(blob, span, FairScheduler(), verification, on_read_error=pytest.fail))
 
     def sent_bytes() -> int:
+        """The body sends what it has read, so the position in the blob shows how far it has come."""
         return blob.read_up_to - span.start
 
-    def hash_and_check(*, denominator: int) -> None:
+    def check_body_after_hashing(*, denominator: int) -> None:
         """Pretend that 1/denominator of the blob is hashed. The body must then send the same share, and no more."""
         verification.record_step(len(CONTENT) // denominator - verification.hashed_bytes)
         limit = min(span.length // denominator, span.length - TAIL_BYTES)
-        wait_until(f"the body has sent {limit} bytes, but for rounding", sent_bytes, satisfies=lambda n: n >= limit - 1)
+        # The body rounds its share down, so it may stop one byte short of the limit.
+        wait_until(f"the body has sent about {limit} bytes", sent_bytes, satisfies=lambda n: n >= limit - 1)
         assert sent_bytes() <= limit
 
-    hash_and_check(denominator=3)
-    hash_and_check(denominator=2)
-    hash_and_check(denominator=1)
+    check_body_after_hashing(denominator=3)  # a third
+    check_body_after_hashing(denominator=2)  # half
+    check_body_after_hashing(denominator=1)  # all, but the tail still waits for the result
 
     verification.finish(Verdict.RIGHT)
     assert sending.get() == (CONTENT[span.start : span.stop], None)
+
+
+# -- read errors --
+# A body reports a failing disk to the verifier, through `on_read_error`, so that the blob is no longer served.
 
 
 class BlobWithReadError(MemoryBlob):
@@ -160,6 +177,7 @@ def test_a_read_error_of_a_file_ends_the_body_and_is_reported() -> None:
 
 
 def test_a_read_error_without_a_file_ends_the_body_but_is_not_reported() -> None:
+    """A blob without a file is read through containerd. An error there does not show that the disk is at fault."""
     read_errors: list[str] = []
     body = LocalBody(
         BlobWithReadError(fd=None), SPANS["whole"], FairScheduler(), verification=None, on_read_error=read_errors.append

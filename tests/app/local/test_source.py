@@ -1,10 +1,14 @@
-"""`LocalSource` finds content in this node's own store, and opens it for a client.
+"""Tests for `LocalSource`, which serves manifests and layers from containerd's store on this node.
 
-It must not give away a manifest under a name other than its own, since the manifest lists the layers of an image that
-may be private. The store knows a blob's repositories from the names of images, and from containerd's *labels*
-(`put_blob(content, [(registry, repository)])`). Manifests of a *strict* registry are never served.
+A request has two stages. `find` takes a `Query`, such as "the manifest docker.io/library/nginx:1.27", and returns the
+content or None. The content's `open` then returns a body with a range of its bytes, or raises `SourceGone`. A query's
+`Kind` says whether the URL has `/manifests/` or `/blobs/`.
 
-It must not serve damaged content either. A small blob is verified before it is found, and a large one by `open`.
+The source must refuse two things that the store has: a manifest that is requested under the wrong repository, and
+content that is damaged. The sections below explain both.
+
+The tests use a fake store in memory. `put_image` stores an image with its name, and `put_blob` a single blob, whose
+digest it returns. `receive` sends a body through a socket, and returns the bytes that arrived and the error, or None.
 """
 
 import itertools
@@ -28,7 +32,7 @@ from lab.fakes.store import FakeStore, MemoryBlob
 from lab.images import OCI_LAYER, TestBlob, as_json, build_image, build_index
 from tests.app.fetch.clients import receive
 
-#: The size of the smallest blob that is not verified before it is found.
+#: 4 MiB and one byte: the smallest blob that is too large to be hashed within `find`.
 LARGE_BYTES = MAX_VERIFY_FIRST_BYTES + 1
 
 
@@ -81,10 +85,15 @@ class ShrunkenStore(FakeStore):
         return MemoryBlob(b"short")
 
 
+# -- finding --
+
+
 def test_a_tag_is_resolved_with_the_time_since_the_registry_confirmed_it() -> None:
+    """A tag can move, so the caller needs to know how old this node's knowledge is. `confirmations` supplies that."""
     store = FakeStore()
     image = build_image()
     store.put_image("docker.io/library/nginx:1.27", image, updated_at=12.5)
+    # This stub derives the age from the stored image, so the result shows that the stub was asked about that image.
     confirmations = SimpleNamespace(age_s=lambda _key, stored_image: stored_image.updated_at + 1)
 
     content = source_of(store, confirmations=confirmations).find(nginx_query(Kind.MANIFEST, "1.27"))
@@ -95,7 +104,7 @@ def test_a_tag_is_resolved_with_the_time_since_the_registry_confirmed_it() -> No
 
 
 def test_verified_content_is_found_without_opening_it() -> None:
-    """Only the state of its file is compared, which still reveals a change."""
+    """Opening would double the cost of a HEAD request. The file's metadata is enough to reveal a later change."""
     store = CountingStore()
     source = source_of(store)
     digest = store.put_blob(b"layer")
@@ -110,6 +119,7 @@ def test_verified_content_is_found_without_opening_it() -> None:
 
 
 def test_a_digest_has_no_age() -> None:
+    """Unlike a tag, a digest always means the same content."""
     store = FakeStore()
     content = find_blob(source_of(store), store.put_blob(b"layer"))
 
@@ -124,7 +134,7 @@ def test_missing_content_is_not_found(kind: Kind) -> None:
     assert source.find(nginx_query(kind, Digest.of(b"nope"))) is None
 
 
-def test_a_blob_without_a_manifests_media_type_is_not_found_as_a_manifest() -> None:
+def test_an_ordinary_blob_is_not_found_as_a_manifest() -> None:
     store = FakeStore()
     digest = store.put_blob(b'{"not": "a manifest"}')
 
@@ -132,6 +142,12 @@ def test_a_blob_without_a_manifests_media_type_is_not_found_as_a_manifest() -> N
 
 
 # -- who may have a manifest --
+# A manifest lists the digests of an image's layers, and whoever knows those can get the layers. So a manifest of
+# `private.test/team/app` must not be served under `docker.io/library/nginx`, which is what `nginx_query` asks for.
+#
+# The store knows a manifest's repositories from the names of images, and from the *labels* with which containerd
+# records where it got a blob (`sources=`). The operator can also declare a registry *strict* (`--strict-registry`):
+# its manifests are then never served, so that the registry checks the credentials of each pull.
 
 
 @pytest.mark.parametrize("kind", list(Kind))
@@ -152,7 +168,10 @@ def test_a_manifest_is_found_only_under_its_own_repository(kind: Kind) -> None:
 def test_a_failed_read_does_not_give_a_manifest_away(
     monkeypatch: pytest.MonkeyPatch, failing_read: int, raises: bool
 ) -> None:
-    """If one of the reads for its type fails, a manifest is not taken for a layer, neither then nor later."""
+    """The source reads a blob to learn its type. After a failed read, it must not take a manifest for a layer.
+
+    A layer is served under any repository, so that mistake would give the manifest to a request for nginx.
+    """
     store = FakeStore()
     digest = store.put_blob(build_image().manifest.content, sources=[("private.test", "team/app")])
     source = source_of(store)
@@ -182,8 +201,8 @@ def test_a_failed_read_does_not_give_a_manifest_away(
     ],
     ids=["ports and capitals", "aliases of Docker Hub"],
 )
-def test_other_names_of_a_strict_registry(kind: Kind, spellings: tuple[str, ...]) -> None:
-    """The operator names the first spelling as strict. No other gives access to a tag, an index or a manifest."""
+def test_no_spelling_of_a_strict_registry_gives_access_to_its_manifests(kind: Kind, spellings: tuple[str, ...]) -> None:
+    """Only the first spelling is declared strict. The image is pulled under each one, and requested under each one."""
     admission = make_admission(strict=(f"{spellings[0]}/",))
     index = build_index({"linux/amd64": build_image()})
     manifests = [index.top, *index.manifests]
@@ -192,14 +211,17 @@ def test_other_names_of_a_strict_registry(kind: Kind, spellings: tuple[str, ...]
     for pulled_from in spellings:
         store = FakeStore()
         store.put_image(f"{pulled_from}/team/app:1", index)
-        host_without_port = pulled_from.partition(":")[0]
+        host_without_port = pulled_from.partition(":")[0]  # containerd's labels have no port
         for manifest in manifests:
             store.put_blob(manifest.content, sources=[(host_without_port, "team/app")])
         source = source_of(store, admission=admission)
 
+        # The tag, the index and the manifest are refused, both to this node and to Rykte on another node, n2.
         for registry, reference, peer in itertools.product(spellings, references, [None, "n2"]):
             query = Query(kind, Key.parse(registry, "team/app", reference), forwarded_by=peer)
             assert source.find(query) is None, f"pulled from {pulled_from}"
+
+        # The config is no manifest. That it is found proves that the store does have the image.
         config_key = Key.parse(pulled_from, "team/app", str(index.config.digest))
         assert source.find(Query(Kind.BLOB, config_key)) is not None
 
@@ -210,13 +232,14 @@ def test_a_manifest_is_found_as_soon_as_a_label_names_its_repository() -> None:
     digest = store.put_blob(image.manifest.content)
     assert source_of(store).find(nginx_query(Kind.MANIFEST, digest)) is None
 
-    store.put_blob(image.manifest.content, [("docker.io", "library/nginx")])
+    store.put_blob(image.manifest.content, sources=[("docker.io", "library/nginx")])
     assert source_of(store).find(nginx_query(Kind.MANIFEST, digest)) is not None
 
 
 @pytest.mark.parametrize("kind", list(Kind))
 @pytest.mark.parametrize("listed_as", [OCI_MANIFEST, OCI_LAYER])
-def test_a_public_index_gives_no_access_to_a_private_manifest_that_it_lists(kind: Kind, listed_as: str) -> None:
+def test_a_public_index_gives_no_access_to_a_private_manifest(kind: Kind, listed_as: str) -> None:
+    """Anybody can publish an index that lists a private manifest's digest, even with the media type of a layer."""
     store = FakeStore()
     secret = build_image([b"secret"])
     document = {
@@ -232,15 +255,19 @@ def test_a_public_index_gives_no_access_to_a_private_manifest_that_it_lists(kind
     assert source.find(nginx_query(kind, index.digest)) is not None
     assert source.find(nginx_query(kind, secret.digest)) is None
 
+    # The private image is deleted, but its manifest stays in the store.
     store.drop_image("private.test/app:1")
-    store.put_blob(secret.manifest.content, [("private.test", "app")])
+    store.put_blob(secret.manifest.content, sources=[("private.test", "app")])
     assert source.find(nginx_query(kind, secret.digest)) is None, "the label still marks the manifest as strict"
 
 
 # -- opening, and damaged content --
+# A blob is *verified*, that is hashed, before it is first served. A small one is verified by `find`. For a large one,
+# `open` starts the verification and waits up to `large_blob_timeout_s`. After that the response begins, and is cut
+# short if the digest turns out to be wrong.
 
 
-def test_if_the_store_fails_nothing_is_found_and_the_reason_is_logged() -> None:
+def test_a_failing_store_is_logged_and_counts_as_empty() -> None:
     source = source_of(BrokenStore())
 
     with capture_logs() as logs:
@@ -261,7 +288,7 @@ def test_a_body_has_the_requested_bytes() -> None:
     assert error is None
 
 
-def test_content_that_was_deleted_after_it_was_found_can_not_be_opened() -> None:
+def test_content_deleted_after_find_can_not_be_opened() -> None:
     store = FakeStore()
     digest = store.put_blob(b"layer")
     content = find_blob(source_of(store), digest)
@@ -282,8 +309,8 @@ def test_a_large_file_of_another_size_can_not_be_opened() -> None:
     store = ShrunkenStore()
     content = find_blob(source_of(store), store.put_blob(bytes(LARGE_BYTES)))
 
-    with pytest.raises(SourceGone, match="5 bytes"):
-        content.open(Span(0, 14))
+    with pytest.raises(SourceGone, match="5 bytes"):  # the size of b"short"
+        content.open(Span(0, 14))  # the span does not matter
 
 
 def test_a_damaged_small_blob_is_not_found_but_counted_and_logged() -> None:
@@ -295,11 +322,11 @@ def test_a_damaged_small_blob_is_not_found_but_counted_and_logged() -> None:
     with capture_logs() as logs:
         assert source_of(store, metrics).find(nginx_query(Kind.BLOB, digest)) is None
 
-    assert [line["log_level"] for line in logs] == ["error", "debug"]
+    assert [line["log_level"] for line in logs] == ["error", "debug"]  # the damage, and then the refused request
     assert metrics.registry.get_sample_value("rykte_verification_failures_total", {"source": "local"}) == 1
 
 
-def test_content_that_was_damaged_after_it_was_found_can_not_be_opened() -> None:
+def test_content_damaged_after_find_can_not_be_opened() -> None:
     store = FakeStore()
     digest = store.put_blob(b"right")
     content = find_blob(source_of(store), digest)
@@ -309,7 +336,7 @@ def test_content_that_was_damaged_after_it_was_found_can_not_be_opened() -> None
         content.open(Span(0, 5))
 
 
-def test_if_its_verification_ends_in_time_a_damaged_large_blob_can_not_be_opened() -> None:
+def test_a_quick_verification_keeps_a_damaged_large_blob_from_being_opened() -> None:
     store = FakeStore()
     metrics = Metrics()
     digest = put_damaged_large_blob(store)
@@ -334,10 +361,10 @@ def test_a_large_blob_is_hashed_for_its_first_reader_only() -> None:
     assert metrics.registry.get_sample_value("rykte_verified_bytes_total", {"source": "local"}) == len(large)
 
 
-def test_if_its_verification_takes_long_a_damaged_large_blob_ends_early_and_is_hidden() -> None:
+def test_a_slow_verification_cuts_the_body_of_a_damaged_blob_short() -> None:
     store = FakeStore()
     digest = put_damaged_large_blob(store)
-    source = source_of(store, large_blob_timeout_s=0.0)
+    source = source_of(store, large_blob_timeout_s=0.0)  # `open` does not wait for the verification
     content = find_blob(source, digest)
     body = content.open(Span(0, LARGE_BYTES))
 

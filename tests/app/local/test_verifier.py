@@ -1,9 +1,14 @@
-"""`Verifier` finds out whether the blobs in this node's store are intact, with `hashing.py` and `rehash.py`.
+"""Tests for `Verifier`, which finds out whether the blobs in containerd's store on this node are intact.
 
-A *verification* hashes one blob, and ends with a *verdict*. After the verdict `RIGHT`, the blob is *trusted* until its
-file changes. A damaged or unreadable blob goes into the store's *quarantine*, and is no longer served.
+containerd checks a blob's digest only when it downloads the blob. If the disk damages the file later, Rykte would hand
+the wrong bytes to other nodes. So it hashes each blob itself. Such a *verification* reads the blob in steps of up to
+8 MiB (`STEP_BYTES`), and ends with a *verdict*:
 
-`start_or_hurry` verifies at full speed, for a client that waits. `start_or_join` does it slowly, in the background.
+- After `RIGHT`, the blob is *trusted*: it is served without more hashing until the *state* of its file changes, which
+  is what stat(2) says about the file.
+- After `WRONG` or `UNREADABLE`, the blob is *quarantined*: the store acts as if it did not have it.
+
+The tests work on a `Node`, which has an empty fake store and a verifier. They also cover `hashing.py` and `rehash.py`.
 """
 
 import os
@@ -37,8 +42,8 @@ UNLIMITED_BYTES_PER_S = 1 << 40
 MIB = 1 << 20
 
 
-class VerifiedStore(Generic[StoreT]):
-    """A store and its verifier, as a node has them."""
+class Node(Generic[StoreT]):
+    """A store with its verifier. By default, even the verifications in the background run at full speed."""
 
     def __init__(self, store: StoreT, *, background_bytes_per_s: int = UNLIMITED_BYTES_PER_S) -> None:
         self.store = store
@@ -63,15 +68,18 @@ class VerifiedStore(Generic[StoreT]):
 
 
 @pytest.fixture(params=[True, False], ids=["from a file", "through containerd"])
-def node(request: pytest.FixtureRequest) -> Iterator[VerifiedStore[FakeStore]]:
-    """A store with files, and one whose blobs have to be requested from containerd."""
-    node = VerifiedStore(FakeStore(has_files=request.param))
+def node(request: pytest.FixtureRequest) -> Iterator[Node[FakeStore]]:
+    """Runs a test twice: with a node that reads the store's files, and with one that has to ask containerd."""
+    node = Node(FakeStore(has_files=request.param))
     yield node
     node.verifier.stop()
 
 
+# -- verdicts --
+
+
 @pytest.mark.parametrize("algorithm", ["sha256", "sha512"])
-def test_an_intact_blob_is_trusted_after_its_verification(node: VerifiedStore[FakeStore], algorithm: str) -> None:
+def test_an_intact_blob_is_trusted_after_its_verification(node: Node[FakeStore], algorithm: str) -> None:
     digest = node.store.put_blob(CONTENT, algorithm=algorithm)
 
     assert not node.is_trusted(digest)
@@ -80,11 +88,11 @@ def test_an_intact_blob_is_trusted_after_its_verification(node: VerifiedStore[Fa
     assert node.hashed_bytes() == len(CONTENT)
 
 
-def test_an_empty_blob_can_be_verified(node: VerifiedStore[FakeStore]) -> None:
+def test_an_empty_blob_can_be_verified(node: Node[FakeStore]) -> None:
     assert node.verify(node.store.put_blob(b"")) is Verdict.RIGHT
 
 
-def test_a_damaged_blob_is_counted_logged_with_its_place_and_quarantined(node: VerifiedStore[FakeStore]) -> None:
+def test_a_damaged_blob_is_reported_and_quarantined(node: Node[FakeStore]) -> None:
     digest = node.store.put_blob(CONTENT)
     node.store.damage(digest, CONTENT[:-1] + b"x")
     with capture_logs() as logs:
@@ -94,7 +102,7 @@ def test_a_damaged_blob_is_counted_logged_with_its_place_and_quarantined(node: V
     (line,) = [line for line in logs if line["log_level"] == "error"]
     assert line["digest"] == str(digest)
     assert line["size"] == len(CONTENT)
-    assert digest.hex in line["place"]
+    assert digest.hex in line["place"]  # tells the operator where the blob is stored
     assert digest not in node.store.contents
 
     with pytest.raises(NotFound):
@@ -102,7 +110,12 @@ def test_a_damaged_blob_is_counted_logged_with_its_place_and_quarantined(node: V
     assert node.store.count_quarantined() == 1
 
 
-def test_several_requests_for_a_blob_share_one_verification(node: VerifiedStore[FakeStore]) -> None:
+# -- speed --
+# `start_or_hurry` verifies at full speed, for a client that waits. `start_or_join` is for the background: it pauses
+# after each step, to leave the disk to the pods. Both return the running verification if the blob has one.
+
+
+def test_several_requests_for_a_blob_share_one_verification(node: Node[FakeStore]) -> None:
     digest = node.store.put_blob(CONTENT)
 
     with closing(node.store.open(digest)) as blob:
@@ -114,8 +127,8 @@ def test_several_requests_for_a_blob_share_one_verification(node: VerifiedStore[
     assert node.hashed_bytes() == len(CONTENT)
 
 
-def test_a_background_verification_ends_although_its_caller_has_closed_the_blob(node: VerifiedStore[FakeStore]) -> None:
-    digest = node.store.put_blob(bytes(STEP_BYTES + 1))
+def test_a_background_verification_outlives_the_callers_handle_of_the_blob(node: Node[FakeStore]) -> None:
+    digest = node.store.put_blob(bytes(STEP_BYTES + 1))  # too large for one step
 
     with closing(node.store.open(digest)) as blob:
         verification = node.verifier.start_or_join(digest, blob)
@@ -125,7 +138,8 @@ def test_a_background_verification_ends_although_its_caller_has_closed_the_blob(
 
 
 def test_a_client_speeds_up_a_background_verification() -> None:
-    node = VerifiedStore(FakeStore(), background_bytes_per_s=1)
+    """At one byte a second, the verification would take months. So a verdict within the timeout proves the speed-up."""
+    node = Node(FakeStore(), background_bytes_per_s=1)
     digest = node.store.put_blob(bytes(3 * STEP_BYTES))
     with closing(node.store.open(digest)) as blob:
         slow = node.verifier.start_or_join(digest, blob)
@@ -138,7 +152,8 @@ def test_a_client_speeds_up_a_background_verification() -> None:
 
 
 def test_stop_ends_a_verification_during_its_pause() -> None:
-    node = VerifiedStore(FakeStore(), background_bytes_per_s=1)
+    """At one byte a second, the pause after the first step would last for days."""
+    node = Node(FakeStore(), background_bytes_per_s=1)
     digest = node.store.put_blob(bytes(2 * STEP_BYTES))
     with closing(node.store.open(digest)) as blob:
         verification = node.verifier.start_or_join(digest, blob)
@@ -152,10 +167,14 @@ def test_stop_ends_a_verification_during_its_pause() -> None:
     ("slow_step_s", "step_sizes_mib"),
     [pytest.param(0.0, [1] * 11, id="each step is slow"), pytest.param(inf, [1, 8, 2], id="no step is slow")],
 )
-def test_on_a_slow_disk_the_steps_stay_small_so_that_all_clients_get_bytes(
+def test_the_steps_grow_only_while_the_disk_is_fast(
     monkeypatch: pytest.MonkeyPatch, slow_step_s: float, step_sizes_mib: list[int]
 ) -> None:
-    """A verification begins with a step of 1 MiB, and goes on with 8 MiB if that was fast. This blob has 11 MiB."""
+    """Clients get bytes only after each step, and share the disk. So on a slow disk, long steps would starve them.
+
+    The first step has 1 MiB, and a step after a fast one has 8 MiB. That leaves 2 MiB of this blob's 11. A step counts
+    as slow if it takes at least `slow_step_s`, which is always true for 0 and never for infinity.
+    """
     seen_sizes_mib: list[int] = []
 
     def record_step(hash_state: Any, fd: int, offset: int, count: int) -> int:
@@ -164,7 +183,7 @@ def test_on_a_slow_disk_the_steps_stay_small_so_that_all_clients_get_bytes(
 
     monkeypatch.setattr(hashing, "_hash_file_range", record_step)
     monkeypatch.setattr(hashing, "_SLOW_STEP_S", slow_step_s)
-    node = VerifiedStore(FakeStore(has_files=True))
+    node = Node(FakeStore(has_files=True))
 
     assert node.verify(node.store.put_blob(bytes(11 * MIB))) is Verdict.RIGHT
 
@@ -172,49 +191,58 @@ def test_on_a_slow_disk_the_steps_stay_small_so_that_all_clients_get_bytes(
     node.verifier.stop()
 
 
-# -- a *rehash*: a peer reports wrong bytes, so a trusted blob is verified again --
+# -- rehashes --
+# A fault of the disk does not change a file's state, so the blob stays trusted. But a *peer*, which is Rykte on another
+# node, notices the wrong bytes and reports them. This node then verifies the blob again: a *rehash*.
 
 
-def test_a_rehash_finds_damage_although_the_file_seems_unchanged(node: VerifiedStore[FakeStore]) -> None:
+def test_a_rehash_finds_damage_although_the_file_seems_unchanged(node: Node[FakeStore]) -> None:
     digest = node.store.put_blob(CONTENT)
     node.store.damage(digest, CONTENT[::-1])
     file_state = node.store.reader.state(digest) or ()  # a blob without a file has an empty state
-    node.store.mark_verified(digest, file_state)
+    node.store.mark_verified(digest, file_state)  # as if the damage had come after a verification
 
-    node.rehash_handler.rehash(digest, "10.0.0.2")
+    node.rehash_handler.rehash(digest, peer_address="10.0.0.2")
 
     assert not node.is_trusted(digest)
     wait_until_equal("the number of quarantined blobs", node.store.count_quarantined, 1)
 
 
-def test_rehashes_are_limited_for_each_peer_and_for_each_blob(node: VerifiedStore[FakeStore]) -> None:
-    digests = [node.store.put_blob(bytes([number])) for number in range(10)]
+def test_rehashes_are_limited_for_each_peer_and_for_each_blob(node: Node[FakeStore]) -> None:
+    """A rehash reads a whole blob at full speed, so without limits a peer could keep the disk busy."""
+    rehashes_per_peer = 8
+    peer_window_s = 600
+    blob_interval_s = 60
+    digests = [node.store.put_blob(bytes([number])) for number in range(rehashes_per_peer + 2)]
 
     def is_rehashed(digest: Digest, *, peer: str) -> bool:
+        """Make the blob trusted, and let the peer report it. A rehash shows by taking that trust away."""
         assert node.verify(digest) is Verdict.RIGHT
         node.rehash_handler.rehash(digest, peer)
         return not node.is_trusted(digest)
 
-    # A peer can cause eight rehashes. A blob that the node lacks does not count.
+    # Peer a uses up its limit. Its report of a blob that the node lacks does not count.
     node.rehash_handler.rehash(Digest.of(b"not here"), "a")
-    for digest in digests[:8]:
+    for digest in digests[:rehashes_per_peer]:
         assert is_rehashed(digest, peer="a")
-    for digest in digests[8:]:
+    for digest in digests[rehashes_per_peer:]:
         assert not is_rehashed(digest, peer="a")
 
-    # Another peer has its own limit, but a blob is rehashed only once a minute.
+    # Peer b has its own limit, but can't repeat the rehash that the first blob has just had.
     assert not is_rehashed(digests[0], peer="b")
-    assert is_rehashed(digests[9], peer="b")
-    node.clock.now += 61
+    assert is_rehashed(digests[-1], peer="b")
+
+    # A minute later, that blob may be rehashed again, though not for peer a, which is still at its limit.
+    node.clock.now += blob_interval_s + 1
     assert not is_rehashed(digests[0], peer="a")
     assert is_rehashed(digests[0], peer="b")
 
-    # The first peer's limit lasts ten minutes.
-    node.clock.now += 600
+    # After ten minutes, the earlier rehashes of peer a no longer count.
+    node.clock.now += peer_window_s
     assert is_rehashed(digests[0], peer="a")
 
 
-# -- real files --
+# -- files that change or fail: trust belongs to one state of one file --
 
 
 class DiskStore(FakeStore):
@@ -238,19 +266,19 @@ class DiskStore(FakeStore):
 
 
 @pytest.fixture
-def disk_node(tmp_path: Path) -> Iterator[VerifiedStore[DiskStore]]:
+def disk_node(tmp_path: Path) -> Iterator[Node[DiskStore]]:
     """A store with files on a real file system."""
-    node = VerifiedStore(DiskStore(tmp_path))
+    node = Node(DiskStore(tmp_path))
     yield node
     node.verifier.stop()
 
 
-def test_a_file_that_shrinks_while_it_is_hashed_is_unreadable_and_hidden(disk_node: VerifiedStore[DiskStore]) -> None:
+def test_a_file_that_shrinks_during_its_verification_is_quarantined(disk_node: Node[DiskStore]) -> None:
     path = disk_node.store.put(CONTENT)
     digest = Digest.of(CONTENT)
     with closing(disk_node.store.open(digest)) as blob:
         verification = disk_node.verifier.start_or_hurry(digest, blob)
-        os.truncate(path, 10)
+        os.truncate(path, 10)  # in time, since the verification runs only once this greenlet waits
         assert verification.wait_for_verdict(TIMEOUT_S) is Verdict.UNREADABLE
     assert disk_node.read_metric("rykte_read_errors_total") == 1
 
@@ -265,7 +293,7 @@ def test_an_unreadable_blob_is_counted_and_quarantined(tmp_path: Path) -> None:
                 # A directory can be opened, but each read fails.
                 return FileBlob(os.open(tmp_path, os.O_RDONLY), blob.size, blob.state)
 
-    node = VerifiedStore(StoreWithUnreadableFiles())
+    node = Node(StoreWithUnreadableFiles())
     digest = node.store.put_blob(CONTENT)
     assert node.verify(digest) is Verdict.UNREADABLE
     assert node.read_metric("rykte_read_errors_total") == 1
@@ -273,7 +301,7 @@ def test_an_unreadable_blob_is_counted_and_quarantined(tmp_path: Path) -> None:
     assert digest not in node.store.contents
 
 
-def test_a_replaced_file_is_verified_again(disk_node: VerifiedStore[DiskStore]) -> None:
+def test_a_replaced_file_is_verified_again(disk_node: Node[DiskStore]) -> None:
     path = disk_node.store.put(CONTENT)
     digest = Digest.of(CONTENT)
     assert disk_node.verify(digest) is Verdict.RIGHT
@@ -286,7 +314,7 @@ def test_a_replaced_file_is_verified_again(disk_node: VerifiedStore[DiskStore]) 
     assert disk_node.verify(digest) is Verdict.WRONG
 
 
-def test_a_file_that_was_replaced_after_it_was_opened_is_not_verified(disk_node: VerifiedStore[DiskStore]) -> None:
+def test_a_file_that_was_replaced_after_it_was_opened_is_not_verified(disk_node: Node[DiskStore]) -> None:
     path = disk_node.store.put(CONTENT)
     digest = Digest.of(CONTENT)
     with closing(disk_node.store.open(digest)) as blob:
@@ -295,9 +323,10 @@ def test_a_file_that_was_replaced_after_it_was_opened_is_not_verified(disk_node:
             disk_node.verifier.start_or_hurry(digest, blob)
 
 
-def test_a_blob_that_containerd_has_just_verified_is_trusted_until_its_file_changes(
-    disk_node: VerifiedStore[DiskStore],
+def test_a_fresh_download_is_trusted_until_its_file_changes(
+    disk_node: Node[DiskStore],
 ) -> None:
+    """containerd checks the digest of what it downloads, so Rykte need not hash the blob again."""
     path = disk_node.store.put(CONTENT)
     digest = Digest.of(CONTENT)
     assert not disk_node.is_trusted(digest)
@@ -305,14 +334,15 @@ def test_a_blob_that_containerd_has_just_verified_is_trusted_until_its_file_chan
     disk_node.store.mark_as_downloaded(digest)
     assert disk_node.is_trusted(digest)
 
-    path.write_bytes(CONTENT)
+    path.write_bytes(CONTENT)  # the same bytes, but the write changes the file's state
     assert not disk_node.is_trusted(digest)
 
 
 @pytest.mark.parametrize("committed_at", [0.0, 1.0, 4e9], ids=["unset", "long ago", "in the future"])
 def test_damage_is_found_whatever_time_containerd_has_stored_for_the_blob(
-    disk_node: VerifiedStore[DiskStore], committed_at: float
+    disk_node: Node[DiskStore], committed_at: float
 ) -> None:
+    """`committed_at` is the Unix time at which containerd stored the blob. No such time is a reason for trust."""
     path = disk_node.store.put(CONTENT, committed_at)
 
     path.write_bytes(CONTENT[:-1] + b"x")
@@ -320,7 +350,9 @@ def test_damage_is_found_whatever_time_containerd_has_stored_for_the_blob(
     assert disk_node.verify(Digest.of(CONTENT)) is Verdict.WRONG
 
 
-# -- in the background, the verifier goes through the whole store in *rounds* --
+# -- rounds --
+# Every ten minutes, the verifier goes through the store and hashes the blobs that are not trusted yet, so that few
+# clients have to wait for a verification.
 
 
 class RecordingStore(FakeStore):
@@ -334,32 +366,31 @@ class RecordingStore(FakeStore):
     def open(self, digest: Digest) -> Blob:
         self.opened_digests.append(digest)
         if digest in self.unavailable:
-            raise StoreUnavailable("a trial")
+            raise StoreUnavailable("the test has made this blob unavailable")
         return super().open(digest)
 
 
 @pytest.fixture
-def recording_node() -> Iterator[VerifiedStore[RecordingStore]]:
-    """A store that records what is opened, with its verifier."""
-    node = VerifiedStore(RecordingStore())
+def recording_node() -> Iterator[Node[RecordingStore]]:
+    node = Node(RecordingStore())
     yield node
     node.verifier.stop()
 
 
-def test_the_first_round_hashes_all_blobs_and_the_second_none(recording_node: VerifiedStore[RecordingStore]) -> None:
+def test_the_first_round_hashes_all_blobs_and_the_second_none(recording_node: Node[RecordingStore]) -> None:
     contents = [b"%d" % number for number in range(250)]
     for content in contents:
         recording_node.store.put_blob(content)
 
     for _round in range(2):
         recording_node.verifier.run_background_round()
-        assert recording_node.hashed_bytes() == sum(map(len, contents))
+        assert recording_node.hashed_bytes() == sum(map(len, contents))  # the counter does not grow in round two
 
-    assert recording_node.verifier.round_progress == (250, 250)
+    assert recording_node.verifier.round_progress == (250, 250)  # 250 of 250 blobs are done
     assert recording_node.read_metric("rykte_unverified_blobs") == 0
 
 
-def test_a_round_hides_the_damaged_blobs_that_it_finds(recording_node: VerifiedStore[RecordingStore]) -> None:
+def test_a_round_quarantines_the_damaged_blobs(recording_node: Node[RecordingStore]) -> None:
     good = recording_node.store.put_blob(b"good")
     bad = recording_node.store.put_blob(b"right")
     recording_node.store.damage(bad, b"wrong")
@@ -370,9 +401,10 @@ def test_a_round_hides_the_damaged_blobs_that_it_finds(recording_node: VerifiedS
     assert recording_node.read_metric("rykte_verification_failures_total", source="local") == 1
 
 
-def test_a_round_begins_with_the_newest_blob_and_ends_with_those_without_a_time(
-    recording_node: VerifiedStore[RecordingStore],
+def test_a_round_goes_from_the_newest_blob_to_the_oldest(
+    recording_node: Node[RecordingStore],
 ) -> None:
+    """A blob whose time is unknown counts as the oldest."""
     old = recording_node.store.put_blob(b"old", committed_at=10.0)
     unknown = recording_node.store.put_blob(b"unknown")
     new = recording_node.store.put_blob(b"new", committed_at=20.0)
@@ -382,8 +414,8 @@ def test_a_round_begins_with_the_newest_blob_and_ends_with_those_without_a_time(
     assert in_order_of_first_use == [new, old, unknown]
 
 
-def test_a_blob_that_can_not_be_opened_is_tried_again_in_the_next_round(
-    recording_node: VerifiedStore[RecordingStore],
+def test_the_next_round_retries_a_blob_that_could_not_be_opened(
+    recording_node: Node[RecordingStore],
 ) -> None:
     unavailable_digest = recording_node.store.put_blob(b"away")
     available_digest = recording_node.store.put_blob(b"here")
@@ -398,8 +430,8 @@ def test_a_blob_that_can_not_be_opened_is_tried_again_in_the_next_round(
 
 
 def test_without_access_to_the_files_a_round_hashes_nothing() -> None:
-    """containerd would have to send all its content to the mirror."""
-    node = VerifiedStore(RecordingStore(has_files=False))
+    """Each blob would have to be requested from containerd, which would then send its whole store through a socket."""
+    node = Node(RecordingStore(has_files=False))
     node.store.put_blob(b"content")
 
     node.verifier.run_background_round()
@@ -407,7 +439,7 @@ def test_without_access_to_the_files_a_round_hashes_nothing() -> None:
     assert node.hashed_bytes() == 0
 
 
-def test_stop_prevents_further_rounds_and_can_be_called_twice(recording_node: VerifiedStore[RecordingStore]) -> None:
+def test_stop_prevents_further_rounds_and_can_be_called_twice(recording_node: Node[RecordingStore]) -> None:
     recording_node.store.put_blob(b"content")
     recording_node.verifier.start()
     recording_node.verifier.stop()
