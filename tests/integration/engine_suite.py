@@ -1,7 +1,15 @@
-"""Tests that membership and pulls work, whichever gossip engine the nodes have.
+"""Nodes find each other and share images, whichever gossip engine they use.
 
-The engine is either embedded in the mirror, or a Serf agent beside it. `test_engines.py` runs these tests with the
-embedded engine. `tests/serf/test_pulls_with_agents.py` runs them with agents, and with both engines in one cluster.
+Each node runs containerd and a *mirror*, the Rykte process that containerd asks for images before it asks the
+registry. The mirrors learn by gossip which nodes are alive, and which node has which image. So if n1 has pulled an
+image, n2 can get it from n1's mirror. The tests prove that by pulling while the registry is stopped.
+
+The *engine* that gossips is either embedded in the mirror, or a Serf agent: a second process beside it.
+`test_engines.py` runs these tests with the embedded engine. `tests/serf/test_pulls_with_agents.py` runs them with
+agents, and with both engines in one cluster.
+
+The tests share one lab with a registry and the nodes n1, n2 and n3, so each test pushes images of its own.
+`node.rykte` controls a node's mirror.
 """
 
 import pytest
@@ -13,15 +21,15 @@ from lab.nodes.node import Node
 from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until
 
-#: An agent finds a dead member after about 6 s, and reports members up to 3 s late.
-_SEEN_S = 30
-#: `wait_until` waits three times as long for a returning node. That is less than the 33 s for which a cluster ignores a
-#: known name with a new address (docs/how-to/serf.md).
-_AT_ONCE_S = 10
+#: Ample time for news to reach all nodes. An agent finds a dead node after about 6 s, and reports that up to 3 s late.
+_GOSSIP_TIMEOUT_S = 30
+#: Serf ignores a known name with a new address for 33 s (docs/how-to/serf.md), and a returning node must be accepted
+#: sooner. `wait_until` triples each timeout, so this one ends after 30 s.
+_REJOIN_TIMEOUT_S = 10
 
 
 def push(lab: Lab, name: str) -> Image:
-    """Push a new image to the registry as `team/<name>:v1`."""
+    """Push a new image with a small and a large layer to the registry, as `team/<name>:v1`."""
     image = Image.of(name, 1000, 2 * MEBIBYTE)
     lab.upstream.push(image, f"team/{name}", "v1")
     return image
@@ -33,11 +41,11 @@ def wait_until_all_know(lab: Lab, holder: Node, name: str, image: Image, *, has_
     The tag is checked last, because containerd names an image only when it is complete.
     """
     tags = [f"{REGISTRY}/team/{name}:v1"] if has_tag else []
-    wait_until_known(*image.digests, *tags, holder=holder, at=lab.nodes.values(), timeout_s=_SEEN_S)
+    wait_until_known(*image.digests, *tags, holder=holder, at=lab.nodes.values(), timeout_s=_GOSSIP_TIMEOUT_S)
 
 
-def pull_without_upstream(lab: Lab, node: Node, name: str, image: Image) -> None:
-    """Pull by digest while the registry is stopped."""
+def pull_with_registry_stopped(lab: Lab, node: Node, name: str, image: Image) -> None:
+    """Stop the registry, pull by digest, and start the registry again. The image can only come from other nodes."""
     lab.pull_from_peers(node, f"team/{name}@{image.digest}")
     assert node.has_whole(image)
 
@@ -52,70 +60,89 @@ class EngineSuite:
         shared_lab.start_mirrors()
         return shared_lab
 
-    def test_pull_from_peers(self, lab: Lab) -> None:
-        """After one node has pulled an image, all others know it, and can pull it while the registry is stopped."""
+    def test_an_image_that_one_node_has_pulled_reaches_the_others_without_the_registry(self, lab: Lab) -> None:
         image = push(lab, "peers")
         first, *others = lab.nodes.values()
         first.pull("team/peers:v1")
         wait_until_all_know(lab, first, "peers", image)
-        for node in others:
-            pull_without_upstream(lab, node, "peers", image)
 
-    def test_gossip_restarted(self, lab: Lab) -> None:
-        """A node recovers if its agent, or the mirror with its embedded engine, is killed and restarted."""
+        for node in others:
+            pull_with_registry_stopped(lab, node, "peers", image)
+
+    def test_a_node_shares_its_images_again_after_its_gossip_is_killed_and_restarted(self, lab: Lab) -> None:
+        """The process that gossips is the node's Serf agent if it has one, and otherwise the mirror itself."""
         node, other = lab.nodes["n2"], lab.nodes["n1"]
-        mirror = node.rykte.process.pid
+        mirror_pid_before = node.rykte.process.pid
         old = push(lab, "restart-old")
         node.pull("team/restart-old:v1")
+
+        # Kill the process that gossips, and start it again.
         (node.rykte.process if node.rykte.agent is None else node.rykte.agent.process).kill()
         node.rykte.start()
         lab.start_mirrors()  # waits until all mirrors know each other
+
+        # All nodes know the images from before and after the restart, and the restarted node serves the new one.
         new = push(lab, "restart-new")
         node.pull("team/restart-new:v1")
         for name, image in (("restart-old", old), ("restart-new", new)):
             wait_until_all_know(lab, node, name, image)
-        pull_without_upstream(lab, other, "restart-new", new)
-        assert (node.rykte.process.pid == mirror) is (node.rykte.agent is not None)
+        pull_with_registry_stopped(lab, other, "restart-new", new)
 
-    def test_killed_node_returns_with_another_address(self, lab: Lab) -> None:
-        """The other nodes notice a killed node. If it returns with another address, they see it as a member at once."""
+        # A mirror outlives its agent, so it has kept its process id exactly if the node has an agent.
+        assert (node.rykte.process.pid == mirror_pid_before) is (node.rykte.agent is not None)
+
+    def test_a_killed_node_that_returns_with_another_address_is_accepted_at_once(self, lab: Lab) -> None:
+        """A replaced machine keeps its node's name. It must not have to wait until the others have found the old one
+        dead.
+        """
         image = push(lab, "killed")
-        lost, first, second = lab.nodes["n3"], lab.nodes["n1"], lab.nodes["n2"]
-        for node in (lost, first):
+        old_n3, first, second = lab.nodes["n3"], lab.nodes["n1"], lab.nodes["n2"]
+        for node in (old_n3, first):
             node.pull("team/killed:v1")
         wait_until_all_know(lab, first, "killed", image)
-        lost.rykte.kill()
-        lost.containerd.process.kill()
-        pull_without_upstream(lab, second, "killed", image)
-        again = lab.add_node("n3")
+
+        # n3 dies. A pull still works, because n1 has the image too.
+        old_n3.rykte.kill()
+        old_n3.containerd.process.kill()
+        pull_with_registry_stopped(lab, second, "killed", image)
+
+        # A new, empty n3 starts at another address. The others accept it at once.
+        new_n3 = lab.add_node("n3")
         lab.start_containerds("n3")
-        again.rykte.add_to_containerd()
-        again.rykte.start()
+        new_n3.rykte.add_to_containerd()
+        new_n3.rykte.start()
         for node in (first, second):
             wait_until(
                 f"{node.name} sees n3 at its new address",
-                lambda node=node: again.namespace.address in node.rykte.alive_hosts().get("n3", ()),
-                timeout_s=_AT_ONCE_S,
+                lambda node=node: new_n3.namespace.address in node.rykte.alive_hosts().get("n3", ()),
+                timeout_s=_REJOIN_TIMEOUT_S,
             )
+
+        # The new n3 gets the image from the others, and announces it. A pull by digest leaves no tag to announce.
         wait_until_all_know(lab, first, "killed", image)
-        pull_without_upstream(lab, again, "killed", image)
-        wait_until_all_know(lab, again, "killed", image, has_tag=False)
+        pull_with_registry_stopped(lab, new_n3, "killed", image)
+        wait_until_all_know(lab, new_n3, "killed", image, has_tag=False)
+
+        # In the end, the others have found the old n3 dead, and list only the new address.
         for node in (first, second):
             wait_until(
                 f"{node.name} has found dead what was n3 before",
-                lambda node=node: node.rykte.alive_hosts()["n3"] == {again.namespace.address},
-                timeout_s=_SEEN_S,
+                lambda node=node: node.rykte.alive_hosts()["n3"] == {new_n3.namespace.address},
+                timeout_s=_GOSSIP_TIMEOUT_S,
             )
 
-    def test_late_joiner(self, lab: Lab) -> None:
-        """A node that joins later can pull from the existing nodes, and they can pull from it."""
+    def test_a_node_that_joins_later_gets_and_serves_images(self, lab: Lab) -> None:
         image = push(lab, "late")
         lab.nodes["n1"].pull("team/late:v1")
+
+        # The new node learns of an image that was pulled before it joined.
         joiner = lab.add_node("n4")
         lab.start_containerds("n4")
         lab.start_mirrors("n4")
         wait_until_all_know(lab, lab.nodes["n1"], "late", image)
-        pull_without_upstream(lab, joiner, "late", image)
+        pull_with_registry_stopped(lab, joiner, "late", image)
         wait_until_all_know(lab, joiner, "late", image, has_tag=False)
+
+        # Without n1's mirror, only the new node can send the image to n2.
         lab.nodes["n1"].rykte.stop()
-        pull_without_upstream(lab, lab.nodes["n2"], "late", image)
+        pull_with_registry_stopped(lab, lab.nodes["n2"], "late", image)

@@ -19,7 +19,11 @@ _OPTIONS: dict[str, list[Any]] = {
     "override_path": [True, False],
     "header": [{"X-One": "1"}, {"X-One": ["2", "3"], "X-Two": "# 4"}],
 }
-#: How a host is written, and how often.
+#: The ways to write a host in TOML, and how often each is chosen:
+#: - table: a section `[host."URL"]` with the options.
+#: - only a subtable: a section `[host."URL".header]`, which creates the host without a section of its own.
+#: - dotted: lines such as `"URL".skip_verify = false` in the section `[host]`.
+#: `generate_case` sometimes adds a fourth way, inline: `"URL" = {...}` in the section `[host]`.
 _WEIGHTS_OF_FORMS = {"table": 12, "only a subtable": 2, "dotted": 1}
 
 
@@ -39,8 +43,9 @@ class Case:
 
 
 def generate_case(seed: int, *, needs_host_table: bool) -> Case:
-    """Return a valid file. With `needs_host_table`, it is none that containerd 1.x would ignore."""
+    """Return a random valid file. containerd 1.x ignores a file without a `[host]` table, so it `needs_host_table`."""
     rng = random.Random(seed)
+    # Choose the hosts and their forms. The probabilities in this file are arbitrary: they only mix the shapes.
     server = rng.choice([None, None, *_URLS])
     urls = rng.sample(_URLS, rng.randint(0, 3))
     forms = {url: rng.choices(list(_WEIGHTS_OF_FORMS), list(_WEIGHTS_OF_FORMS.values()))[0] for url in urls}
@@ -49,6 +54,7 @@ def generate_case(seed: int, *, needs_host_table: bool) -> Case:
     if urls and "dotted" not in forms.values() and rng.random() < 0.15:
         forms[rng.choice(urls)] = "inline"
 
+    # Write the file. The options at its top level belong to the server.
     server_options = _random_options(rng)
     lines = [f'server = "{server}"'] if server else []
     lines += _key_lines({name: value for name, value in server_options.items() if name != "header"})
@@ -74,6 +80,7 @@ def generate_case(seed: int, *, needs_host_table: bool) -> Case:
         text = ""
         server = None
 
+    # Choose where the file lies, and derive whether Rykte must add its last entry there.
     directory, is_learned = rng.choices(
         [(REGISTRY, False), ("_default", True), ("_default", False)], weights=(3, 3, 1)
     )[0]

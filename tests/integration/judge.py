@@ -1,5 +1,11 @@
 """Lets a real containerd judge whether a hosts.toml means the same after Rykte has added its mirror.
 
+A hosts.toml lists the hosts that containerd asks for a registry's images, with options such as headers and
+certificates. Rykte adds its *mirror* to the operator's file twice: as the first host, and as the *last entry* (with
+the path `/last/`), where a request tells the mirror that the other hosts have failed. Nothing else may change: if
+containerd asked a cache and then the registry before, it must now ask the mirror, the cache, the registry and the
+mirror again.
+
 The judge resolves an image twice, without and with Rykte's entries, and compares the requests that containerd sends.
 `ctr` reads the files with containerd's own code, and needs no daemon for that. All its requests go to a proxy that
 plays each host, so registries can have real names. No host has the image, so containerd asks them all, in its order.
@@ -98,6 +104,7 @@ class Judge:
             raise
 
     def _write(self, case: Case) -> None:
+        """Replace the hosts directory by the case's hosts.toml, and the certificate files that it may name."""
         shutil.rmtree(self._certs, ignore_errors=True)
         directory = self._certs / case.directory
         directory.mkdir(parents=True)
@@ -122,6 +129,7 @@ class Judge:
         return [each for each in self._requests if "/manifests/" in each.path]
 
     def _serve(self, connection: socket.socket, _address: object) -> None:
+        """Handle a connection as an HTTP proxy. After a CONNECT, play the target host with TLS."""
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         method, target, headers = _read_head(connection)
         if method != "CONNECT":
@@ -135,8 +143,10 @@ class Judge:
             tls.sendall(self._respond(path, headers, tls))
 
     def _respond(self, path: str, headers: list[tuple[str, str]], tls: ssl.SSLSocket | None) -> bytes:
+        """Record a request, and return the response: a redirect to the next of the `_PROBES`, or in the end a 404."""
         host = dict(headers)["Host"]
         if host in _PROBES:
+            # containerd has followed a redirect here, so it accepts this certificate with the last host's options.
             self._requests[-1] = replace(self._requests[-1], trusted=self._requests[-1].trusted | {host})
         else:
             custom_headers = frozenset(each for each in headers if each[0].startswith("X-"))
@@ -183,6 +193,8 @@ def _assert_same_meaning(
 
     before_last_entry = rest[: last_entries[0]]
     after_last_entry = rest[last_entries[0] + 1 :]
+    # containerd always asks the file's `server` last, so after the mirror's last entry. Rykte may therefore list the
+    # server as a host before that entry too.
     is_server_copied = (
         len(after_last_entry) == 1 and before_last_entry == without_rykte and without_rykte[-1:] == after_last_entry
     )

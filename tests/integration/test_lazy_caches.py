@@ -1,8 +1,15 @@
-"""A peer has an image's manifests but no layer, and the registry may be a *lazy cache*.
+"""A pull must recover if another node has an image's manifest, but none of its layers.
 
-Such a cache, like Quay's proxy, fetches an image's layers only when it is asked for the manifest. If the manifest
-always came from the peer, the pull would never get its layers. So after a failed attempt, the mirror leaves the
-manifest to the registry. That must not break the pulls from a registry that is failing for other reasons.
+containerd asks the node's *mirror* (Rykte) before the registry, and the mirror fetches what it can from its *peers*,
+the other nodes. So here the manifest comes from a peer, and the layers must come from the registry.
+
+That fails if the registry is a *lazy cache*, like Quay's proxy, which fetches an image's layers only when it is
+asked for the manifest. If the manifest always came from the peer, the pull would never get its layers. So after a
+failed attempt, the mirror leaves the manifest to the registry. That must not break the pulls from a registry that is
+failing for other reasons.
+
+The lab has two running nodes: `holder` is the peer, and `node` pulls. A registry's `faults` give the error status
+for each path that matches a pattern. A pull's `image_id` is the digest of the image's config.
 """
 
 from collections.abc import Iterator
@@ -37,7 +44,10 @@ def share_without_layers(lab: Lab, name: str, image: Image) -> None:
 
 
 def fail_first_attempt(node: Node, name: str, image: Image) -> None:
-    """Let an attempt fail, and wait for what happens during the kubelet's back-off."""
+    """Let a pull fail for lack of layers, and wait until a retry would start afresh.
+
+    During the kubelet's back-off, the mirror notices the failure, and containerd drops the manifest.
+    """
     assert "missing blob" in try_pull(node, name).message
     wait_until("the failed pull is listed", lambda: finished_pulls(node, name), timeout_s=30)
     wait_until("containerd has deleted the manifest", lambda: not node.has_file(image.digest), timeout_s=30)
@@ -76,6 +86,7 @@ def test_the_peer_still_sends_a_manifest_that_the_registry_refuses(shared_lab: L
         second_attempt = try_pull(node, name)
 
     assert second_attempt.image_id == image.config.digest
+    # The registry was asked for the manifest and refused it, so the manifest has come from the peer.
     assert any(request.path.endswith(f"/manifests/{image.digest}") for request in registry.received)
 
 
@@ -94,6 +105,7 @@ def test_the_second_attempt_needs_no_registry_if_a_peer_has_the_layers_by_then(s
         holder.containerd.ctr("content", "fetch", "--user", LOGIN, "--skip-verify", tag)
         pull_and_share(holder, tag, image, with_node=node)
 
+        # The registry now fails every request, but the pull must not even ask it.
         registry.faults = {"^/v2/": status}
         registry.received.clear()
         second_attempt = try_pull(node, name)

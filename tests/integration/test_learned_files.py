@@ -1,8 +1,14 @@
 """The real `watch-hosts` gives each registry that a node uses a hosts.toml of its own.
 
-The file in `_default` can list the mirror only before the registry. To help in an outage, the mirror must also come
-after it, and that needs a file that names the registry. `watch-hosts` (`rykte mirror add --watch`) learns from the
-mirror which registries the node uses, writes these *learned files*, and removes them when it stops.
+containerd reads `certs.d/<registry>/hosts.toml`, or else `certs.d/_default/hosts.toml`, and asks the hosts there in
+order. The node's *mirror* (Rykte) comes first. In an outage, the mirror can answer a tag with the image that another
+node has. But it learns of the outage only if containerd asks it again after the registry, and only a file that names
+the registry can list a host after it. The file in `_default` can't.
+
+So `watch-hosts` (`rykte mirror add --watch`), a process beside the mirror, learns from it which registries the node
+uses. It writes a *learned file* for each, and removes these files when it stops.
+
+Each test has two new nodes: `holder` has the images, and `node` pulls, by default with the right secret.
 """
 
 import re
@@ -53,6 +59,7 @@ def test_learned_files_bridge_an_outage_follow_default_and_go_at_the_uninstall(l
 
     def pull_twice_in_an_outage(registry: ScriptedRegistry) -> list[str]:
         """Return what each attempt gets: the holder's `old` image, or an `error`."""
+        # The holder has the tag's old image, and the registry a new one that it can't send.
         name, result_by_id = move_tag(registry, "private", holder, node)
         registry.faults["/manifests/"] = 503
         first = try_pull(node, name)
@@ -73,6 +80,7 @@ def test_learned_files_bridge_an_outage_follow_default_and_go_at_the_uninstall(l
         from_used_before, from_never_used = at_once(pull_twice_in_an_outage, [used_before, never_used])
         assert from_used_before == ["old", "old"]
         assert from_never_used == ["error", "old"]
+    # `rykte doctor` does not warn of a file that lists the mirror only once.
     assert "hosts-single-entry" not in {finding["name"] for finding in node.rykte.diagnose()["findings"]}
 
     # The operator changes `_default`, and the learned file gets the same settings.
@@ -139,6 +147,7 @@ def test_the_files_of_a_killed_watch_are_removed_when_the_next_watch_stops(lab: 
     all_directories = {"_default", "strict.test", registry.name}
     wait_until_equal("the directories", partial(registry_directories, node), all_directories, timeout_s=30)
 
+    # A killed watch can't clean up, so its files stay.
     watch.kill()
     assert registry_directories(node) == all_directories
 

@@ -1,11 +1,14 @@
-"""The steps of docs/how-to/change-key.md lock a hostile member out.
+"""The steps of docs/how-to/change-key.md lock a hostile node out of the cluster.
 
-An attacker who was root on a node has the cluster's key. The operator takes the key file away from that node, and then
-changes the key on the others in three steps: add the new key, put it first, and remove the old one. The attacker tries
-to stay in meanwhile.
+The nodes' *mirrors* (Rykte) send each other images, and trust whoever has the cluster's key. An attacker who was
+root on a node has that key, and so can read layers and offer images of their own. The operator takes the key file
+away from that node, and then changes the key on the others in three steps: add the new key, put it first, and remove
+the old one. The attacker tries to stay in meanwhile.
 
-A Serf agent does not get a key of the file, but a *gossip key* that is derived from it. The credentials for the
-mirror's registry port come from another derived key, the *HTTP key*.
+Two keys are derived from each key of the file. The *gossip key* encrypts the messages by which nodes find each
+other. A mirror gossips either itself (the engine `swim`) or through a Serf agent (`serf`), which gets only this key.
+The *HTTP key* gives the credentials for the port on which a mirror serves images: a token for containerd, and
+signatures for other mirrors.
 """
 
 import base64
@@ -33,7 +36,8 @@ from lab.waiting import wait_until, wait_until_equal
 from tests.integration.key_changes import change_keys
 from tests.integration.pushes import push_image
 
-#: The path of a tag that only the hostile node has. It is immutable, so any member may resolve it.
+#: The path of a tag that only the hostile node has. The lab declares it immutable, so a mirror takes any trusted node's
+#: word for its digest. An honest mirror therefore answers 200 while it trusts the hostile node, and 404 afterwards.
 PLANTED_TAG = "team/planted/manifests/main"
 #: A key of 32 bytes in Base64.
 _KEY_PATTERN = r"\S{43}="

@@ -1,11 +1,19 @@
 """Registries that need a login: which image a pod gets if a request fails, and where the pod's pull secret goes.
 
-After a failed request for a tag, containerd asks the mirror again. The mirror then runs a *check*: it lets containerd
-repeat the request, to learn whether the registry is down. If the registry demands a secret for that, the mirror makes
-the pull log in at the mirror, and so gets the pod's secret.
+containerd asks the node's *mirror* (Rykte) for a tag, then the registry, and after a failure the mirror again. If
+the registry is down, the mirror answers with the image that a *peer*, another node, has under the tag. To learn
+whether it is down, the mirror runs a *check*: it lets containerd repeat the request.
 
-In each test, the node `holder` has the *old* image of a tag, the registry has a *new* one, and `node` pulls. The old
-image is right only in an outage, or at the kubelet's retry if the tag is in `--stale-tags`.
+A private registry may answer a check with 401, and fail only *behind the login*: with 503 for a client that has
+logged in. To see that outage, the mirror needs the pod's secret. So it demands a login itself, and containerd sends
+it the secret, unencrypted but on loopback.
+
+In each test, `move_tag` leaves the node `holder` with the *old* image of a tag and the registry with a *new* one,
+and `node` pulls, by default with the right secret `LOGIN`. The old image is right only in an outage, or at the
+kubelet's retry if the tag is in `--stale-tags`.
+
+The registry's `login_faults` map an `Authorization` header to an error status. `MEMBER` is the token for a right
+secret, `GUEST` the token for no secret, and `""` a request without the header.
 """
 
 import re
@@ -59,7 +67,9 @@ _ONE_503_FOR_THE_TAG = {"/manifests/main": 503}
 _NODE_LOGIN_PORT = 5998
 
 # Templates for the hosts.toml that an operator has written for a registry; see `write_hosts_toml`.
+#: The registry's certificate comes from a private CA.
 _OWN_CA = 'ca = "{ca}"\n[host]\n'
+#: A cache stands before the registry, and refuses connections.
 _DEAD_CACHE = f'[host."https://{HOST}:1"]\n'
 _HTTP_HOST = '[host."http://{registry}/v2"]\n'
 _AS_K3S_WRITES_IT = 'server = "https://{registry}/v2"\n' + _HTTP_HOST
@@ -117,21 +127,23 @@ def sniffing_for_secret(node: Node, login: str) -> Iterator[set[str]]:
 class Incident:
     """A fault of the registry, and what a pod gets that starts meanwhile."""
 
-    #: Its name decides which login the registry demands; see `ScriptedRegistry`, also for the two kinds of faults.
+    #: With `basic` in the name, each request needs the login. With `private`, it needs a token for the login.
     repository: str
     #: For each attempt of the kubelet: `old`, `new` or `error`.
     gets: Sequence[str]
-    #: If that differs. containerd 1.x can't check the hosts of a file separately.
+    #: Replaces `gets` with containerd 1.x, which can't check the hosts of a hosts.toml separately.
     gets_with_containerd_1: Sequence[str] = ()
     #: The pod's pull secrets, which the kubelet tries in turn.
     secrets: Sequence[str] = (LOGIN,)
     login_faults: Mapping[str, int] = field(default_factory=dict)
+    #: The status for the next request whose path matches the pattern.
     single_faults: Mapping[str, int] = field(default_factory=dict)
     hosts_toml: str = ""
     certificate: str | None = TRUSTED
     port: int | None = None
 
 
+#: The registry accepts the secret and then fails. That is an outage, so the first attempt gets the holder's image.
 _OUTAGES_BEHIND_THE_LOGIN = {
     "token": Incident("private", login_faults={MEMBER: 503}, gets=["old"]),
     "basic": Incident("basic", login_faults={basic(LOGIN): 500}, gets=["old"]),
@@ -145,6 +157,7 @@ _OUTAGES_BEHIND_THE_LOGIN = {
         "basic", login_faults={basic(LOGIN): 500}, secrets=[NO_SECRET], port=_NODE_LOGIN_PORT, gets=["old"]
     ),
 }
+#: The registry works, and refuses this pod or this secret. No attempt may get the holder's image.
 _FAULTS_THAT_ARE_NO_OUTAGE = {
     "dead cache, revoked secret": Incident("private", secrets=[WRONG], hosts_toml=_DEAD_CACHE, gets=["error", "error"]),
     "deleted tag": Incident("private", login_faults={MEMBER: 404}, gets=["error", "error"]),
@@ -153,6 +166,7 @@ _FAULTS_THAT_ARE_NO_OUTAGE = {
         "private", login_faults={basic(WRONG): 500}, secrets=[WRONG, LOGIN], gets=["new"]
     ),
 }
+#: With `--stale-tags`, the retry of a failed pull gets the holder's image, unless the registry has refused the secret.
 _FAULTS_WITH_STALE_TAGS = {
     "stale, deleted tag": Incident(_STALE_WITH_TOKEN, login_faults={MEMBER: 404}, gets=["error", "old"]),
     "stale, rate limit": Incident(_STALE_WITH_TOKEN, login_faults={MEMBER: 429}, gets=["error", "old"]),
@@ -272,6 +286,7 @@ def test_a_pods_error_opens_no_login(shared_lab: Lab, release: Release, login: s
         tenants_image, _ = tenants_registry.push("public")
         refusal = try_pull(node, tenants_image, login).message
 
+    # The mirror has refused the login, and none of its tokens has reached the tenant's registry.
     assert "401" in refusal
     authorizations = [request.headers.get("HTTP_AUTHORIZATION") for request in tenants_registry.received]
     assert "rykte" not in str(authorizations)
@@ -289,6 +304,7 @@ def test_a_pull_gets_its_layers_from_a_peer_if_the_mirror_restarts_after_the_log
         name, result_by_id = move_tag(registry, "private", holder, node)
         _, image = registry.push("private", "old")  # the tag means the holder's image again
         registry.single_faults |= _ONE_503_FOR_THE_TAG  # this leads to the login
+        # The registry sends no layer, so the pull can only succeed through the mirror.
         registry.faults["/blobs/"] = 503
 
         def restart_mirror_at_the_last_tag_request(request: Received) -> None:
@@ -309,6 +325,8 @@ def test_a_pull_gets_its_layers_from_a_peer_if_the_mirror_restarts_after_the_log
 
 
 # -- where the secret goes ------------------------------------------------------
+# The registry speaks TLS, and the mirror plain HTTP. So a secret that is readable on the loopback interface `lo` has
+# gone to the node's own mirror. On any other interface, it would be a leak.
 
 
 @pytest.mark.parametrize("repository", ["private", _STALE_WITH_BASIC])

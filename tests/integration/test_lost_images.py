@@ -1,8 +1,12 @@
-"""In an air gap, a node can run an image that it can't serve. The doctor notices, and its fix works.
+"""In an air gap, a node can run an image that it can't serve. `rykte doctor` notices, and its fix works.
 
-containerd does not download a layer whose files it has already unpacked, even if they came from a blob with another
-digest. So a node can run an image without having all its blobs. If the last node with such a blob removes it, the image
-is *lost*: it still runs, but no further node can pull it.
+Without a registry, a node gets images only from other nodes, through its *mirror* (Rykte). So some node must keep
+each blob. But containerd does not download a layer whose files it has already unpacked, even if they came from a
+blob with another digest. So a node can run an image without having all its blobs. If the last node with such a blob
+removes it, the image is *lost*: it still runs, but no further node can pull it.
+
+The test has three nodes. The `importer` gets the image from an archive. The `runner` pulls it, but already has the
+files of its base layer from another image. The `newcomer` pulls last, to show that the image is available again.
 """
 
 import gzip
@@ -46,6 +50,7 @@ def images_listed_as_lost(node: Node) -> list[str]:
 def test_the_doctor_reports_a_lost_image_and_its_fix_makes_it_servable(shared_lab: Lab, tmp_path: Path) -> None:
     importer, runner, newcomer = shared_lab.nodes.values()
     base_layer = tar_layer({"base": b"base"})
+    # The gzip header has a timestamp, so another `mtime` changes the digest and leaves the files alone.
     same_files_with_other_digest = gzip.compress(gzip.decompress(base_layer), 9, mtime=1)
     web = build_image([base_layer, tar_layer({"web": b"web"})])
     base_digest = str(web.layers[0].digest)

@@ -1,7 +1,10 @@
 """A blank node boots by the recipe in the guide for autoscaled clusters, while the registry is down.
 
-A new node has no mirror yet, and can't pull the mirror's own image. So the guide's boot script writes a hosts.toml that
-leads containerd to the mirrors of two other nodes. When the node's own mirror starts, it takes their place.
+Each node's containerd gets images from other nodes through a local *mirror* (Rykte), which runs in a pod. A new node
+has no mirror yet, and can't pull the mirror's own image. So the guide's boot script writes a hosts.toml that leads
+containerd to the mirrors of two other nodes. When the node's own mirror starts, it takes their place.
+
+The test runs the very script that the guide prints. The node `holder` has the images, and `blank` is the new node.
 """
 
 import tomllib
@@ -73,15 +76,17 @@ def test_a_blank_node_pulls_through_other_mirrors_until_its_own_runs(shared_lab:
         assert blank.has_whole(mirror_image)
 
         # The node's own mirror replaces the others, and does so again after a reboot.
+        # The mirror is listed twice: before the registry, and after it, to hear that the registry has failed.
         only_own_mirror = [own_mirror, f"http://{REGISTRY}", f"{own_mirror}/last/v2"]
         assert boot_and_install_mirror() == only_own_mirror
-        assert boot_and_install_mirror() == only_own_mirror
+        assert boot_and_install_mirror() == only_own_mirror  # the reboot
 
         # Further images come through the node's own mirror.
         shared_lab.start_mirrors(blank.name)
         wait_until_known(*web_image.digests, holder=holder, at=blank)
         blank.pull(f"team/web@{web_image.digest}")
         assert blank.has_whole(web_image)
+        # `rykte doctor` does not warn that containerd still uses another node's mirror.
         assert "mirror-elsewhere" not in {finding["name"] for finding in blank.rykte.diagnose()["findings"]}
 
     # The uninstall restores the boot script's file.

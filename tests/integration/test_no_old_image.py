@@ -1,10 +1,17 @@
-"""A request can fail although the registry works. The pod must then not get the image that a peer has.
+"""A request can fail although the registry works. The pod must then not get an outdated image from another node.
 
-The cluster resolves a tag only in an outage, which the mirror proves by *checks*: it lets containerd repeat the failed
-request. These tests cause failures that resemble an outage. A *strict* registry (`--strict-registry`) must decide each
-pull even in a real outage, under whatever name a tenant asks for its images.
+containerd asks the node's *mirror* (Rykte) for an image before it asks the registry. The mirror normally leaves tags
+to the registry. Only in an outage does it answer with the image that a *peer*, another node, has under the tag. To
+be sure of an outage, it runs *checks*: it lets containerd repeat the failed request until the failures have lasted
+for `MIN_OUTAGE_S`. These tests cause failures that only resemble an outage, such as a single 503 or a wrong pull
+secret.
 
-The node `holder` has the images, and `node` pulls. The cases of a test mostly wait, so they run at the same time.
+Two options change the rule. For a tag in `--stale-tags`, the kubelet's retry of a failed pull may get the peer's
+image without an outage. A *strict* registry (`--strict-registry`) must decide each pull even in a real outage,
+however a tenant spells its name.
+
+The node `holder` has the images, and `node` pulls. `try_pull` sends the right secret by default, and its `image_id`
+is the digest of the image's config. A test's cases mostly wait, so they run at the same time.
 """
 
 import shutil
@@ -42,16 +49,20 @@ _STRICT = "private-strict"
 #: After this pause, the mirror takes a pull for the kubelet's retry, which `--stale-tags` allows it to resolve.
 _BACK_OFF_S = MIN_RETRY_DELAY_S + 1
 #: After this pause, failures have lasted long enough for an outage.
-_OUTAGE_S = MIN_OUTAGE_S + 2
+_LONGER_THAN_AN_OUTAGE_S = MIN_OUTAGE_S + 2
 _PROXY_PORT = 5999
 #: containerd reaches these registries only by their hosts.toml: Docker Hub through a proxy, and the other without TLS.
 _SERVERS = {"docker.io": f"https://{HOST}:{_PROXY_PORT}", HOST: f"http://{HOST}"}
 #: Harbor responds with this status if a policy blocks an image.
 _BLOCKED = 412
+#: The `image_id` of a pull that has failed.
+_NO_IMAGE = ""
+_NO_SECRET = ""
 
 
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
+    """Two running nodes, for which the repository `_STRICT` is strict at Docker Hub and at `HOST`."""
     with chart_lab(release, ("holder", "node")) as lab:
         for node in lab.nodes.values():
             for name, server in _SERVERS.items():
@@ -65,14 +76,14 @@ def shared_lab(release: Release) -> Iterator[Lab]:
 
 def assert_refused_without_secret(node: Node, full_repository: str, image: Image) -> None:
     """Assert that pulls by digest and by tag fail, at first and also when the failures amount to an outage."""
-    for pause_s in 0, _OUTAGE_S:
+    for pause_s in 0, _LONGER_THAN_AN_OUTAGE_S:
         time.sleep(pause_s)
         for name in f"{full_repository}@{image.digest}", f"{full_repository}:main":
-            assert not try_pull(node, name, login="").ok, name
+            assert not try_pull(node, name, login=_NO_SECRET).ok, name
     assert not node.has_file(image.digest)
 
 
-def check_several_secrets(lab: Lab, registry: ScriptedRegistry, repository: str) -> None:
+def check_wrong_secrets_before_the_right_one(lab: Lab, registry: ScriptedRegistry, repository: str) -> None:
     """Three pods start one after another. The kubelet tries their secrets in turn, and only the last one is right."""
     holder, node = lab.nodes.values()
     name, old = registry.push(repository, "old")
@@ -81,10 +92,11 @@ def check_several_secrets(lab: Lab, registry: ScriptedRegistry, repository: str)
     for pod, pause_s in enumerate((0, _BACK_OFF_S, _BACK_OFF_S)):
         time.sleep(pause_s)
         _, new = registry.push(repository, f"new-{pod}")
-        assert try_pull(node, name, "team-a:other").image_id == "", name
-        assert try_pull(node, name, "team-b:expired").image_id == "", name
+        assert try_pull(node, name, "team-a:other").image_id == _NO_IMAGE, name
+        assert try_pull(node, name, "team-b:expired").image_id == _NO_IMAGE, name
         assert try_pull(node, name, LOGIN).image_id == new.config.digest, name
 
+    # The mirror does not count the refused secrets as failed pulls.
     assert {state for state, _problem in finished_pulls(node, name)} == {"done"}, name
 
 
@@ -108,7 +120,7 @@ def check_a_closed_port(lab: Lab, registry: ScriptedRegistry, repository: str) -
     name, image = registry.push(repository)
     pull_and_share_blobs(holder, name, image, with_node=node)
     closed_port = f"{HOST}:1"
-    node.rykte.add_to_containerd(closed_port)  # as `watch-hosts` would
+    node.rykte.add_to_containerd(closed_port)  # as in production, each registry that is used gets a hosts.toml
 
     assert_refused_without_secret(node, f"{closed_port}/{repository}", image)
 
@@ -118,16 +130,18 @@ def check_an_outage_behind_the_login(lab: Lab, registry: ScriptedRegistry, repos
     holder, node = lab.nodes.values()
     name, image = registry.push(repository)
     pull_and_share_blobs(holder, name, image, with_node=node)
+    # `MEMBER` is the token that the registry gives for the right secret.
     registry.login_faults[MEMBER] = 503
 
     assert not try_pull(node, name).ok
-    time.sleep(_OUTAGE_S)
+    time.sleep(_LONGER_THAN_AN_OUTAGE_S)
     assert not try_pull(node, name).ok
 
 
-def test_failed_requests_of_a_healthy_registry_give_no_peers_image(shared_lab: Lab) -> None:
+def test_a_failure_that_only_resembles_an_outage_gives_no_image_from_a_peer(shared_lab: Lab) -> None:
+    """Each `check_` function above is a scenario. Each case has a registry of its own, so their faults don't mix."""
     cases = [
-        *product([check_several_secrets, check_a_single_503], REPOSITORIES),
+        *product([check_wrong_secrets_before_the_right_one, check_a_single_503], REPOSITORIES),
         (check_a_closed_port, _STRICT),
         (check_an_outage_behind_the_login, _STRICT),
     ]
@@ -152,8 +166,9 @@ def test_checks_that_always_fail(shared_lab: Lab) -> None:
                 shutil.rmtree(node.containerd.certs_dir / registry.name)
             name, result_by_id = move_tag(registry, repository, holder, node)
 
+            # A guest is a client without a secret. The mirror's checks are guests, so it takes the registry for down.
             registry.login_faults[GUEST] = 503
-            try_pull(node, name, login="")  # this failure starts the checks
+            try_pull(node, name, login=_NO_SECRET)  # this failure starts the checks
             wait_until_equal(
                 f"the state of the registry with {case}",
                 lambda: node.rykte.api("status")["registries"].get(registry.name),
@@ -161,6 +176,7 @@ def test_checks_that_always_fail(shared_lab: Lab) -> None:
                 timeout_s=60,
             )
 
+            # This pull has the right secret, so the registry answers it, whatever the checks have found.
             assert result_by_id[try_pull(node, name).image_id] == "new", case
 
     at_once(run_case, cases)
@@ -191,6 +207,7 @@ def test_other_spellings_of_a_strict_registry(shared_lab: Lab) -> None:
                 node.rykte.add_to_containerd(spelling)
             pull_and_share_blobs(holder, f"{host}/{repository}:main", image, with_node=node)
 
+            # Under the other spelling, the pulls fail. Under the usual name and with the secret, the image is there.
             assert_refused_without_secret(node, f"{spelling}/{repository}", image)
             assert try_pull(node, f"{host}/{repository}@{image.digest}").image_id == image.config.digest
 

@@ -1,7 +1,12 @@
-"""`ContainerdStore` with a real containerd that has invalid and unusual images.
+"""Invalid and unusual images in a real containerd must not hide the node's other images.
 
-containerd accepts almost any name for any content, and an attacker or a faulty tool can make use of that. Such images
-must not hide the others. The store serves all content by digest, but resolves only the tags with a valid manifest.
+Rykte offers a node's images to other nodes, and reads them through `ContainerdStore`. But containerd accepts almost
+any name for any content: an attacker or a faulty tool can let a tag point to a layer, or to bytes that are no JSON.
+The store must still serve all content by digest, and *resolve* (turn into a digest) exactly the tags with a valid
+manifest.
+
+Both tests fill an empty containerd with the same images, one before the store starts and one afterwards. The store
+reports what it finds to a *watcher*, which here only records it.
 """
 
 from collections.abc import Iterator
@@ -24,8 +29,10 @@ from tests.contracts.content_store import TIMEOUT_S, RecordingWatcher
 from tests.integration.containerd import LocalContainerd, encode
 
 NAMESPACE = "k8s.io"
-NAME = "registry.test:5000/team/app"
+REPOSITORY = "registry.test:5000/team/app"
 
+#: A built image's `top` is the blob that its name points to: its index if it has one, else its `manifest`. Its `target`
+#: is the descriptor (digest, size and media type) of that blob.
 NORMAL = build_image([b"good"])
 #: containerd has only the amd64 image of this index.
 PARTIAL_INDEX = build_index({"linux/amd64": NORMAL, "linux/arm64": build_image([b"absent"], "linux/arm64")})
@@ -34,6 +41,7 @@ WITH_EMPTY_LAYER = build_image([b"", b"beside nothing"])
 LAZY = build_image([b"not fetched"])
 IMPORTED = build_image([b"from an archive"])
 NO_JSON = TestBlob(b"\x00no JSON at all", OCI_MANIFEST)
+#: It has `layers` like a manifest and `manifests` like an index, so clients could disagree on what it is.
 BOTH_MANIFEST_AND_INDEX = build_manifest(NORMAL.config, NORMAL.layers, manifests=[])
 #: containerd does not have this manifest.
 ABSENT = TestBlob(b"nowhere", OCI_MANIFEST)
@@ -44,63 +52,65 @@ ALL_DIGESTS = {*NORMAL.blobs, *WITH_EMPTY_LAYER.blobs, *IMPORTED.blobs, *(blob.d
 
 #: The names that the store must resolve, and their digests.
 RESOLVED_NAMES = {
-    f"{NAME}:good": NORMAL.digest,
-    f"{NAME}:lies": NORMAL.digest,
-    f"{NAME}:platforms": PARTIAL_INDEX.digest,
-    f"{NAME}:empty": WITH_EMPTY_LAYER.digest,
-    f"{NAME}:lazy": LAZY.digest,
-    f"{NAME}:imported": IMPORTED.digest,
+    f"{REPOSITORY}:good": NORMAL.digest,
+    f"{REPOSITORY}:lies": NORMAL.digest,  # its record has the right digest, but a wrong size and media type
+    f"{REPOSITORY}:platforms": PARTIAL_INDEX.digest,
+    f"{REPOSITORY}:empty": WITH_EMPTY_LAYER.digest,
+    f"{REPOSITORY}:lazy": LAZY.digest,
+    f"{REPOSITORY}:imported": IMPORTED.digest,
 }
-#: Tags of `NAME` that point to no valid manifest.
+#: Tags of `REPOSITORY` that point to no valid manifest.
 BROKEN_TAGS = {
     "no-json": NO_JSON.descriptor,
     "both": BOTH_MANIFEST_AND_INDEX.descriptor,
     "layer": NORMAL.layers[0].descriptor,
     "absent": ABSENT.descriptor,
 }
+#: Names that containerd accepts, but that the store must leave out.
 ODD_NAMES = {
     "app:1": NORMAL.target,
     "app": NORMAL.target,
     "a name with blanks\r\n": NORMAL.target,
-    f"{NAME}/{'long/' * 1000}app:1": NORMAL.target,
-    # other spellings of the normal image's name
+    f"{REPOSITORY}/{'long/' * 1000}app:1": NORMAL.target,
+    # Other spellings of the normal image's name must not replace that image.
     "REGISTRY.test:5000/team/app:good": NO_JSON.descriptor,
     "Registry.test:5000/team/app:good": ABSENT.descriptor,
 }
 
 
-def add_images(containerd: LocalContainerd) -> None:
+def add_odd_and_normal_images(containerd: LocalContainerd) -> None:
     """Add the odd images first, so that the store meets them before the normal one."""
     for blob in LOOSE_BLOBS:
         containerd.put_blob(NAMESPACE, blob.content)
-    containerd.put_image(NAMESPACE, f"{NAME}:empty", WITH_EMPTY_LAYER)
-    archive = build_archive({f"{NAME}:imported": IMPORTED})
+    containerd.put_image(NAMESPACE, f"{REPOSITORY}:empty", WITH_EMPTY_LAYER)
+    archive = build_archive({f"{REPOSITORY}:imported": IMPORTED})
     containerd.ctr(NAMESPACE, "images", "import", "--no-unpack", "-", stdin=archive)
 
     for tag, target in BROKEN_TAGS.items():
-        containerd.put_name(NAMESPACE, f"{NAME}:{tag}", target)
+        containerd.put_name(NAMESPACE, f"{REPOSITORY}:{tag}", target)
     for name, target in ODD_NAMES.items():
         containerd.put_name(NAMESPACE, name, target)
-    containerd.put_name(NAMESPACE, f"{NAME}:lazy", LAZY.target)
+    containerd.put_name(NAMESPACE, f"{REPOSITORY}:lazy", LAZY.target)
     with_wrong_size_and_type = Descriptor(NORMAL.digest, 7, "text/plain\r\nX: y")
-    containerd.put_name(NAMESPACE, f"{NAME}:lies", with_wrong_size_and_type)
+    containerd.put_name(NAMESPACE, f"{REPOSITORY}:lies", with_wrong_size_and_type)
 
-    containerd.put_image(NAMESPACE, f"{NAME}:good", NORMAL)
-    containerd.put_name(NAMESPACE, f"{NAME}:platforms", PARTIAL_INDEX.target)
+    containerd.put_image(NAMESPACE, f"{REPOSITORY}:good", NORMAL)
+    containerd.put_name(NAMESPACE, f"{REPOSITORY}:platforms", PARTIAL_INDEX.target)
 
 
 def assert_invalid_utf8_is_refused(containerd: LocalContainerd) -> None:
-    """The store could not list a name or a label that is not UTF-8, so it relies on containerd to refuse them.
+    """Try to add two more oddities, a name and a label that are not UTF-8, and assert that containerd refuses them.
 
-    The keys of the messages are the field numbers of containerd's images.proto and content.proto.
+    The store could not list either, so it relies on that refusal. `encode` builds a protobuf message from the field
+    numbers of containerd's images.proto and content.proto.
     """
-    target = encode({1: OCI_MANIFEST, 2: str(NORMAL.digest), 3: NORMAL.target.size})
-    image = encode({1: b"registry.test:5000/team/\xff\xfe:1", 3: target})
+    target = encode({1: OCI_MANIFEST, 2: str(NORMAL.digest), 3: NORMAL.target.size})  # media type, digest, size
+    image = encode({1: b"registry.test:5000/team/\xff\xfe:1", 3: target})  # name, target
     with pytest.raises(grpc.RpcError, match="invalid UTF-8"):
         containerd.call(NAMESPACE, "images.v1.Images/Create", {1: image})
 
-    label = encode({1: b"\xff", 2: b"\xfe"})
-    content_info = encode({1: str(NORMAL.layers[0].digest), 5: [label]})
+    label = encode({1: b"\xff", 2: b"\xfe"})  # key, value
+    content_info = encode({1: str(NORMAL.layers[0].digest), 5: [label]})  # digest, labels
     update_mask = encode({1: "labels"})
     with pytest.raises(grpc.RpcError, match="invalid UTF-8"):
         containerd.call(NAMESPACE, "content.v1.Content/Update", {1: content_info, 2: update_mask})
@@ -112,10 +122,12 @@ def read_content(store: ContainerdStore, digest: Digest) -> bytes:
 
 
 def assert_only_valid_tags_but_all_content(store: ContainerdStore, watcher: RecordingWatcher) -> None:
+    # The store lists exactly the valid names, and reports no problem with containerd.
     watcher.wait(lambda: watcher.tags() == RESOLVED_NAMES and watcher.digests() == ALL_DIGESTS)
     wait_until_equal("the store's problem", lambda: store.problem, None, timeout_s=TIMEOUT_S)
     assert {image.name: image.target.digest for image in store.inventory.images()} == RESOLVED_NAMES
 
+    # The media type is that of the content, whatever containerd's record says.
     for name, digest in RESOLVED_NAMES.items():
         assert store.resolve(parse_image_name(name)).target.digest == digest
         assert store.stat(digest).media_type == (OCI_INDEX if name.endswith(":platforms") else OCI_MANIFEST)
@@ -144,7 +156,7 @@ def store(containerd: LocalContainerd) -> Iterator[ContainerdStore]:
 
 def test_odd_images_that_exist_at_the_start_hide_nothing(containerd: LocalContainerd, store: ContainerdStore) -> None:
     watcher = RecordingWatcher()
-    add_images(containerd)
+    add_odd_and_normal_images(containerd)
     assert_invalid_utf8_is_refused(containerd)
 
     store.start(watcher)
@@ -157,7 +169,7 @@ def test_odd_images_that_arrive_later_hide_nothing(containerd: LocalContainerd, 
     store.start(watcher)
     assert store.listed.wait(TIMEOUT_S)
 
-    add_images(containerd)
+    add_odd_and_normal_images(containerd)
     assert_invalid_utf8_is_refused(containerd)
 
     assert_only_valid_tags_but_all_content(store, watcher)

@@ -1,8 +1,13 @@
 """Real containerds that pull several images at once: a pull that waits has not failed, but an outage is noticed.
 
-containerd does not tell the mirror how a pull has ended, so the mirror infers that from what arrives. On a busy node,
-a pull can wait for a long time. If the mirror took that for a failure, `--stale-tags` would give the next replica a
-peer's old image. But other running pulls must not keep the mirror from noticing a real outage either.
+containerd asks the node's *mirror* (Rykte) before the registry. In an outage of the registry, the mirror answers a
+tag with the image that another node has, the *holder*. With the option `--stale-tags`, it also does so for the retry
+of any pull that has failed.
+
+containerd does not tell the mirror how a pull has ended, so the mirror infers that from what arrives. On a busy
+node, a pull can wait for a long time. If the mirror took that for a failure, the next replica would look like a
+retry, and get the holder's old image. But other running pulls must not keep the mirror from noticing a real outage
+either.
 """
 
 import time
@@ -54,7 +59,7 @@ def shared_lab(unstarted_lab: Lab) -> Iterator[Lab]:
     unstarted_lab.upstream.namespace.restore_connectivity()
 
 
-def seed_holder(lab: Lab, repository: str, *, for_nodes: Sequence[Node]) -> Image:
+def push_and_share_old_image(lab: Lab, repository: str, *, for_nodes: Sequence[Node]) -> Image:
     """Push an image as `repository:prod`, let the holder pull it, and wait until it would serve it to these nodes."""
     holder = lab.nodes["holder"]
     image = Image.of(f"{repository} old", _LAYER_BYTES)
@@ -79,10 +84,11 @@ def check_waiting_replicas(lab: Lab, repository: str, new: Image, *, stalled_ref
     node = lab.nodes["stale-tags"]
     reference = f"{repository}:prod"
     failures_before = node.rykte.read_metric("rykte_pulls_total", outcome="failed")
-    seed_holder(lab, repository, for_nodes=[node])
+    push_and_share_old_image(lab, repository, for_nodes=[node])
     lab.upstream.push(new, repository, "prod")
     lab.upstream.push(stalled, *stalled_reference.split(":"))
 
+    # A proxy before the registry holds back the layers of the stalled image, until its plan is emptied.
     with behind_front_door(lab) as set_plan:
         set_plan({layer.digest: HOLD for layer in stalled.layers})
         stalled_pull = node.start_pull(stalled_reference, login=LOGIN)
@@ -107,6 +113,7 @@ def check_waiting_replicas(lab: Lab, repository: str, new: Image, *, stalled_ref
     assert first_has_waited, "the first replica must wait, or the test shows nothing"
     assert image_ids == [stalled.config.digest, new.config.digest, new.config.digest]
     wait_until_equal("the running pulls", lambda: node.rykte.api("pulls")["running"], [], timeout_s=20)
+    # The mirror has seen no failure: not during the wait, not afterwards, and not in its metric.
     assert failed_while_waiting == []
     assert failed_pulls(node, repository) == []
     assert node.rykte.read_metric("rykte_pulls_total", outcome="failed") == failures_before
@@ -114,13 +121,17 @@ def check_waiting_replicas(lab: Lab, repository: str, new: Image, *, stalled_ref
 
 @pytest.mark.containerd("containerd-2")
 def test_replicas_get_the_new_image_while_a_large_pull_has_all_download_slots(shared_lab: Lab) -> None:
+    """containerd downloads three layers at a time. Four stalled layers take all these slots, so the replicas must
+    wait.
+    """
     new = Image.of("web new", _LAYER_BYTES)
-    large = Image.of("large", *[_LAYER_BYTES] * 4)  # containerd has three slots
+    large = Image.of("large", *[_LAYER_BYTES] * 4)
 
     check_waiting_replicas(shared_lab, "private/web", new, stalled_reference="private/large:v1", stalled=large)
 
 
-def test_replicas_get_the_new_image_while_it_is_downloaded_under_another_tag(shared_lab: Lab) -> None:
+def test_replicas_get_the_new_image_while_another_tags_pull_downloads_its_layers(shared_lab: Lab) -> None:
+    """containerd downloads a layer only once, so the replicas wait for the stalled pull of the same image."""
     new = Image.of("shop new", _LAYER_BYTES)
 
     check_waiting_replicas(shared_lab, "private/shop", new, stalled_reference="private/shop:v2", stalled=new)
@@ -168,7 +179,7 @@ def busy_with_other_pulls(lab: Lab, nodes: Sequence[Node]) -> Iterator[None]:
 @pytest.mark.containerd("containerd-2")
 def test_in_an_outage_the_first_attempt_works_while_other_pulls_keep_beginning(shared_lab: Lab) -> None:
     nodes = shared_lab.nodes["default"], shared_lab.nodes["stale-tags"]
-    image = seed_holder(shared_lab, "team/needed", for_nodes=nodes)
+    image = push_and_share_old_image(shared_lab, "team/needed", for_nodes=nodes)
     # The registry works under its other name, and refuses connections under its usual one.
     shared_lab.upstream.namespace.redirect(_OTHER_PORT, UPSTREAM_PORT)
     shared_lab.upstream.namespace.redirect(UPSTREAM_PORT, _CLOSED_PORT)

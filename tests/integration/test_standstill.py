@@ -1,10 +1,12 @@
-"""Mirrors that are frozen, or that the machine slows down, with real containerds and real cgroups.
+"""A watchdog kills a frozen mirror, but spares one that the machine only slows down (`app/server/watchdog.py`).
 
-A mirror is a master process with one worker. If the worker's *hub*, which is gevent's event loop, stands still, then
-containerd's requests hang instead of going to the registry. So a watchdog kills such a worker. But it must spare a
-worker that is only throttled, or that waits for a slow disk.
+containerd asks the node's *mirror* (Rykte) for images, and goes on to the registry if the mirror fails. A mirror is
+a master process with one worker. If the worker's *hub*, which is gevent's event loop, stands still, then
+containerd's requests hang instead of failing. So a watchdog kills a worker that has stood still for
+`WATCHDOG_TIMEOUT_S`. But it must spare a worker that is only throttled, or that waits for a slow disk.
 
-The tests cover `app/server/watchdog.py`.
+The tests share three nodes with real containerds, and slow a worker down with real cgroups. If the worker has the
+same process id at the end of a test, the watchdog has spared it.
 """
 
 import ctypes
@@ -32,6 +34,8 @@ from lab.waiting import wait_until, wait_until_equal
 pytestmark = pytest.mark.containerd("containerd-2")
 
 CGROUPS = Path("/sys/fs/cgroup")
+#: At the 8 KiB a second of `slow_disk`, reading this takes 110 s, so a download lasts until the limit is lifted.
+SLOW_LAYER_BYTES = 900_000
 
 
 @pytest.fixture
@@ -79,7 +83,7 @@ def limited_worker(lab: Lab, node: Node, controller: str, *, v1: CgroupLimit, v2
         (group / limit.file).write_text(limit.unlimited)
 
 
-def test_a_frozen_worker_is_killed_so_that_pulls_work_even_if_its_master_is_frozen_too(lab: Lab):
+def test_a_frozen_worker_is_killed_even_if_its_master_is_frozen_too(lab: Lab):
     image = Image.of("frozen", 1000, MEBIBYTE)
     lab.upstream.push(image, "team/frozen", "v1")
     frozen_workers = {node: worker_pid(node) for node in (lab.nodes["n1"], lab.nodes["n2"])}
@@ -175,7 +179,7 @@ def threads_waiting_for_disk(pid: int) -> set[int]:
 
 def pull_uncached_layer(lab: Lab, node: Node, tag: str) -> tuple[Path, str, bytes]:
     """Give the node a layer that only its disk has. Return the layer's file, its path at the mirror, and its bytes."""
-    image = Image.of(f"disk {tag}", 900_000)
+    image = Image.of(f"disk {tag}", SLOW_LAYER_BYTES)
     lab.upstream.push(image, "team/disk", tag)
     node.pull(f"team/disk:{tag}")
     (layer,) = image.layers
@@ -203,6 +207,7 @@ def slow_disk(lab: Lab, node: Node, file: Path) -> Iterator[None]:
 
 
 def test_the_mirror_responds_while_a_thread_waits_for_a_slow_disk(lab: Lab):
+    """The mirror reads a file that is not cached in a separate thread, so that the hub can answer other requests."""
     node = lab.nodes["n3"]
     file, url_path, content = pull_uncached_layer(lab, node, tag="thread")
     worker = worker_pid(node)
@@ -229,6 +234,7 @@ def test_the_watchdog_spares_a_hub_that_waits_for_a_slow_disk(lab: Lab):
         with slow_disk(lab, node, file):
             download = pool.submit(node.rykte.registry, "GET", url_path)
             wait_until("the worker waits for the disk", lambda: threads_waiting_for_disk(worker), timeout_s=20)
+            # The hub stands still for longer than the watchdog would allow without the disk's excuse.
             time.sleep(WATCHDOG_TIMEOUT_S + 2)
 
             wait_until(

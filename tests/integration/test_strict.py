@@ -1,8 +1,14 @@
-"""Strict registries with real containerds: the registry decides each pull, and peers send the layers.
+"""A strict registry decides each pull itself, and other nodes send only the layers.
 
-For a name in `--strict-registry`, the mirrors neither resolve tags nor serve manifests. So each pull has to ask the
-registry, which can refuse a wrong secret or a blocked image. Here, the repository `STRICT` is such a name, and `PUBLIC`
-is not. The tests share one lab, so each has tags of its own.
+containerd asks the node's *mirror* (Rykte) before the registry, and the mirror fetches content from its *peers*, the
+other nodes. So a tenant who knows the digest of a private image could get it without a pull secret.
+`--strict-registry` prevents that: for such a name, the mirrors neither resolve tags nor serve manifests. Each pull
+then has to ask the registry, which can refuse a wrong secret or a blocked image.
+
+The lab has three nodes with real containerds. The repository `STRICT` is in `--strict-registry`, and `PUBLIC` is
+not. The *holder* is the node that pulls an image first. The registry needs no login, except inside `requiring_login`
+and `behind_front_door`. The latter is a proxy, whose `set_plan` takes the error status for each path that matches a
+pattern. The tests share the lab, so each has tags of its own.
 """
 
 from collections.abc import Iterator, Sequence
@@ -25,6 +31,8 @@ STRICT = "team/private"  # the front door demands a login for this name
 PUBLIC = "team/public"
 NO_LOGIN = ""
 BAD_LOGINS = (NO_LOGIN, "puller:wrong")
+#: Harbor responds with this status if a policy blocks an image.
+BLOCKED_BY_POLICY = 412
 
 
 @pytest.fixture(scope="module")
@@ -103,14 +111,13 @@ def test_an_outage(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     shared_lab.upstream.process.stop()
 
     assert_all_pulls_fail([holder, first], names_of_strict_image(strict, "outage"), logins=[LOGIN, *BAD_LOGINS])
+    # The public image is available under its own repository, and under no other.
     assert_all_pulls_fail([holder, first], [f"team/another@{public.digest}"], logins=[NO_LOGIN])
     first.pull(f"{PUBLIC}@{public.digest}")
     second.pull(f"{PUBLIC}:outage")
 
 
-def test_in_a_rollout_the_registry_sends_each_node_the_manifest_but_each_layer_once(
-    shared_lab: Lab, nodes: Sequence[Node]
-) -> None:
+def test_a_rollout_downloads_the_manifest_per_node_but_each_layer_once(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     image = Image.of("rollout", 8 * MEBIBYTE, 9 * MEBIBYTE)
     shared_lab.upstream.push(image, STRICT, "rollout")
     names = f"{STRICT}:rollout", f"{STRICT}:rollout", f"{STRICT}@{image.digest}"
@@ -137,17 +144,19 @@ def test_a_blocked_image(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     allowed_names = f"{STRICT}:fine", f"{STRICT}@{allowed.digest}"
     blocked_names = f"{STRICT}:blocked", f"{STRICT}@{blocked.digest}"
     # Like Harbor, the registry lets the index pass, and refuses everything below it.
-    blocking_plan = {f"/manifests/{digest}": 412 for digest in blocked.blobs if digest != blocked.digest}
+    blocking_plan = {f"/manifests/{digest}": BLOCKED_BY_POLICY for digest in blocked.blobs if digest != blocked.digest}
 
     with behind_front_door(shared_lab) as set_plan:
         for tag, image in ("fine", allowed), ("blocked", blocked):
             holder.pull(f"{STRICT}:{tag}", login=LOGIN)
             wait_until_known(str(image.config.digest), holder=holder, at=[first, second])
 
+        # A wrong secret gets no allowed image, and the right secret no blocked image.
         set_plan(blocking_plan)
         assert_all_pulls_fail([holder, first], allowed_names, logins=BAD_LOGINS)
         assert_all_pulls_fail([first, second], blocked_names, logins=[LOGIN])
 
+        # In an outage, even the right secret gets no allowed image.
         set_plan({".": 503})  # for all paths
         assert_all_pulls_fail(nodes, allowed_names, logins=[LOGIN])
 
@@ -168,6 +177,7 @@ def test_during_its_pull_a_public_manifest_is_served_only_under_its_repository(
     def manifest_status(repository: str) -> int:
         return node.rykte.registry("HEAD", f"{repository}/manifests/{image.digest}").status
 
+    # A slow registry keeps the pull running while the test asks the mirror.
     shared_lab.upstream.namespace.slow_down(megabit_per_s=1)  # needs 67 s for the layer
     try:
         call = node.start_pull(f"{PUBLIC}:pulled")

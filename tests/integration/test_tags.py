@@ -1,11 +1,18 @@
 """Which image a tag gives, with real containerds and a real registry.
 
-While the registry works, it resolves each tag, and the peers send only the content. The exception is an *immutable*
-tag, which any node that has it may resolve. In an outage, the cluster resolves all tags. If its nodes disagree, the
-digest wins that the registry *confirmed* last, by giving it to a pull. A mirror saves such a confirmation as a label in
-containerd. An image that was *imported* from an archive has none.
+Each node's containerd asks its *mirror* (Rykte) before the registry, and the mirror fetches content from its
+*peers*, the other nodes. A tag can move, so a peer's `team/app:main` may be outdated. While the registry works, it
+therefore *resolves* each tag to a digest, and the peers send only the content. The exception is a tag that the
+operator has declared *immutable*: any node that has it may resolve it.
 
-The tests share one lab, so each has repositories or tags of its own. `push_image` pushes the tag `main` by default.
+In an outage, the peers resolve all tags. If they disagree, the digest wins that the registry *confirmed* last, by
+giving it to a pull. A mirror saves such a confirmation as a label in containerd. An image that was *imported* from
+an archive has none.
+
+The tests share one lab of four nodes, so each has repositories or tags of its own. A *holder* is a node that has an
+image. `push_image` pushes the tag `main` by default, with a small and a large layer; another `seed` gives another
+image. `behind_front_door` puts a proxy before the registry, and its `set_plan` takes the error status for each path
+that matches a pattern.
 """
 
 import re
@@ -104,11 +111,17 @@ def test_a_moved_tag_gives_all_nodes_the_new_image_with_one_download(shared_lab:
     requests = shared_lab.upstream.requests_during(pull_everywhere)
 
     assert {node.points_to("team/moves:main") for node in nodes} == {new.digest}
+    # Each node has asked the registry for the tag, but only one has downloaded the large layer.
     assert methods_for_tag_main(requests, "team/moves") == ["HEAD"] * len(nodes)
     assert len(requests_for_digest(requests, new.layers[1].digest)) == 1
 
 
-def test_remains_of_a_deleted_image_do_not_hide_the_new_one(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+def test_a_tag_gives_the_new_image_although_peers_have_parts_of_the_deleted_image(
+    shared_lab: Lab, nodes: Sequence[Node]
+) -> None:
+    """Two nodes have parts of a tag's old image, which the registry has deleted. A pull of that image could not
+    finish.
+    """
     lacks_a_layer, has_other_platform, newcomer, _ = nodes
     reference = "team/deleted:main"
     old = push_for_two_platforms(shared_lab, "team/deleted", seed="old")
@@ -153,8 +166,10 @@ def test_credentials(shared_lab: Lab, nodes: Sequence[Node]) -> None:
         assert requests_for_digest(requests, image.layers[1].digest) == []
 
 
-def test_errors_keep_their_meaning(shared_lab: Lab, nodes: Sequence[Node]) -> None:
-    """From the first attempt on, an error has the words by which programs retry, and "not found" only after a 404."""
+def test_the_error_of_a_failed_pull_names_the_registrys_status(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    """Programs read a failed pull's error to decide on a retry. So it must name the status, and say "not found" only
+    after a 404.
+    """
     node = nodes[3]
     push_image(shared_lab, "team/error-login", seed="1")
     failing_manifest = push_image(shared_lab, "team/error-manifest", seed="1").digest
@@ -193,6 +208,7 @@ def test_the_registry_resolves_an_immutable_tag_only_once(shared_lab: Lab, nodes
 
     requests = shared_lab.upstream.requests_during(pull_everywhere)
 
+    # Four nodes have pulled, and only the first has asked the registry.
     assert methods_for_tag_main(requests, IMMUTABLE) == ["HEAD"]
 
 
@@ -206,6 +222,7 @@ def test_an_immutable_tag_fails_only_once_for_a_platform_that_is_gone(shared_lab
     shared_lab.upstream.remove_from_repository(IMMUTABLE, old.blobs)
     wait_until_served(reference, holder=holder, at=puller)
 
+    # The first pull gets the old index from the holder, and finds no arm64 image. The second asks the registry.
     with pytest.raises(CommandFailed):
         puller.pull_by_ctr(reference, "--platform", "linux/arm64")
     puller.pull_by_ctr(reference, "--platform", "linux/arm64")
@@ -214,7 +231,9 @@ def test_an_immutable_tag_fails_only_once_for_a_platform_that_is_gone(shared_lab
 
 
 @pytest.mark.parametrize("platform", ["amd64", "arm64"])
-def test_a_pull_keeps_an_import(shared_lab: Lab, nodes: Sequence[Node], platform: str) -> None:
+def test_a_pull_of_an_immutable_tag_keeps_the_nodes_imported_image(
+    shared_lab: Lab, nodes: Sequence[Node], platform: str
+) -> None:
     """A node keeps the image that it has imported under an immutable tag. Other nodes get the registry's image."""
     importer, peer, newcomer, _ = nodes
     reference = f"{IMMUTABLE}:{platform}"
@@ -222,6 +241,7 @@ def test_a_pull_keeps_an_import(shared_lab: Lab, nodes: Sequence[Node], platform
     peer.pull_by_ctr(reference, "--platform", f"linux/{platform}")
     wait_until_confirmation_is_saved(peer, str(pulled.digest))
 
+    # The importer gives the same tag to another image.
     imported = build_image([tar_layer({"data": reference.encode()})])
     importer.containerd.import_as_k3s(f"{REGISTRY}/{reference}", imported)
     wait_until_served(reference, holder=peer, at=[importer, newcomer])
@@ -248,6 +268,8 @@ def test_a_pull_of_the_same_digest_removes_the_mark_of_an_import(shared_lab: Lab
 
 
 # -- the registry is down -------------------------------------------------------
+# The peers resolve a tag only when the registry's failures have lasted long enough for an outage. With `--stale-tags`,
+# they also resolve the kubelet's retry after other errors. A name in `--strict-registry` is never resolved by peers.
 
 
 def test_an_outage_is_bridged_at_once_and_a_rate_limit_only_for_stale_tags(
@@ -273,6 +295,7 @@ def test_an_outage_is_bridged_at_once_and_a_rate_limit_only_for_stale_tags(
         for reference in token_down, limited:
             wait_until_served(reference, *images[reference].digests, holder=holder, at=[default_node, stale_tags_node])
 
+        # The token service fails for one repository, which is an outage. The rate limit for the others is none.
         set_plan({"^/token.*team%2Ftoken": 503, "/manifests/": 429})
         pull_in_outage = default_node.start_pull(token_down)
 
