@@ -1,8 +1,12 @@
-"""Nodes that are set up as the chart does it, and their pulls from a `ScriptedRegistry`.
+"""Nodes that are set up as the Helm chart does it, and their pulls from a `ScriptedRegistry`.
 
-With the chart, one hosts.toml in the directory `_default` leads containerd to the mirror for all registries. Since each
-scripted registry has a port of its own, the functions here take an image's full name, such as
-`registry.test:6000/team/app:main`.
+Each node's containerd asks a local *mirror* (Rykte) before the registry, and the mirror fetches images from a
+*holder*, another node that has them. With the chart, one hosts.toml in the directory `_default` leads containerd to
+the mirror for all registries.
+
+Since each scripted registry has a port of its own, the functions here take an image's full name, such as
+`registry.test:6000/team/app:main`. A pull's `image_id` is the digest of the image's config, or empty if it has
+failed.
 """
 
 from collections.abc import Iterator, Sequence
@@ -63,7 +67,7 @@ def is_containerd_1(release: Release) -> bool:
 
 
 def routes_file(node: Node) -> Path:
-    """Return the file in which `watch-hosts` tells the mirror about the hosts.toml files that it has written."""
+    """Return the file in which `watch-hosts`, the process that writes hosts.toml files, lists them for the mirror."""
     return node.rykte.watch_hosts.log.with_name("exchange") / "routes.json"
 
 
@@ -90,7 +94,10 @@ def pull_and_share(holder: Node, name: str, image: Image, *, with_node: Node) ->
 
 
 def pull_and_share_blobs(holder: Node, name: str, image: Image, *, with_node: Node) -> None:
-    """Let the holder pull a strict registry's image. Wait until the other node knows who has its config and layers."""
+    """Let the holder pull an image, and wait until the other node knows who has its config and layers.
+
+    Use this for a name in `--strict-registry`, for which the mirrors share neither the tag nor the manifest.
+    """
     _pull_expected_image(holder, name, image)
     blobs = [digest for digest in image.digests if digest != image.manifest.digest]
     wait_until_known(*blobs, holder=holder, at=with_node)

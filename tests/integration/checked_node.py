@@ -37,7 +37,7 @@ PLAIN = 5001
 TLS = 5002
 #: Nobody listens here.
 CLOSED = 5003
-#: The certificate of `TLS`, but no hosts.toml with its CA.
+#: The certificate of `TLS`, but no hosts.toml with its CA, so containerd does not trust it.
 STRANGE = 5004
 #: The certificate of `TLS`, and a hosts.toml with `skip_verify`.
 UNVERIFIED = 5005
@@ -79,6 +79,7 @@ class MisbehavingRegistry:
         authorization = environ.get("HTTP_AUTHORIZATION", "")
         self.credentials.add(authorization)
 
+        # For `404` and `token-429`, the status is the end of the name.
         status = repository[-3:]
         headers = {"Content-Type": "application/vnd.oci.image.manifest.v1+json"}
         body = b"{}"
@@ -164,6 +165,7 @@ class CheckedNode:
         self._cleanup.callback(server.stop, 0)
 
     def _write_hosts_file(self, port: int, setting: str) -> None:
+        """Give this port a hosts.toml with one setting. containerd 1.x ignores a file without a `[host]` table."""
         directory = self.node.containerd.certs_dir / f"{HOST}:{port}"
         directory.mkdir(exist_ok=True)
         (directory / "hosts.toml").write_text(f"{setting}\n[host]")

@@ -35,7 +35,8 @@ HOST = REGISTRY.partition(":")[0]
 TRUSTED = "trusted"
 #: A certificate that no node trusts.
 UNTRUSTED = "untrusted"
-#: The tags of repositories with this word in their name are in `--stale-tags`.
+#: The tags of repositories with this word in their name are in the mirrors' `--stale-tags`: if a pull of such a tag
+#: fails, its retry may get the image that another node has.
 STALE = "fallback"
 #: The token service accepts this in place of `LOGIN`.
 IDENTITY_TOKEN = "identity"
@@ -231,7 +232,9 @@ class ScriptedRegistry:
         return reply
 
     def _take_fault(self, path: str) -> _Reply | None:
-        """Return the scripted reply for this path, if there is one. This uses up a single fault."""
+        """Return the scripted reply for this path, if there is one. An entry of `single_faults` is removed when it
+        is used.
+        """
         for pattern, status in (self.faults | self.single_faults).items():
             if re.search(pattern, path):
                 self.single_faults.pop(pattern, None)

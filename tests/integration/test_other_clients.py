@@ -1,7 +1,15 @@
 """skopeo pulls from mirrors that demand a credential.
 
-Unlike containerd, it sends the mirror's token as a password, and names the registry in the URL's path. The mirror
-`holder` has all images, and `other` has none. `mirror_pair.py` says which rule applies to each image's name.
+A *mirror* is the Rykte server on a node. It serves the images of its own node and of its *peers*, the other nodes.
+containerd sends it a bearer token, and names the registry in a query parameter. skopeo sends the token as a
+password, and names the registry in the path: `127.0.0.1:7950/registry.example/team/app:1`.
+
+The mirror `holder` has four images, and `other` has none. Each image stands for a rule:
+
+- `FIXED` has an immutable tag, which a mirror may resolve itself.
+- `MOVING` has an ordinary tag, which only the registry may resolve. A mirror serves the image by digest.
+- `PRIVATE` is in `--strict-registry`, so only the registry may send its manifest.
+- `EXCLUDED` is in `--registry-filter`, so a mirror does not serve it at all.
 """
 
 from pathlib import Path

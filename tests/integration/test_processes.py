@@ -1,6 +1,12 @@
-"""Three `rykte serve` processes and a stock `serf agent` form one cluster, since they speak the same protocol.
+"""Three `rykte serve` processes and a stock `serf agent` form one cluster, since they speak the same gossip
+protocol.
 
-Each process has a loopback address of its own. The mirrors serve images from directories, so no containerd is needed.
+Each `rykte serve` is the *mirror* of one node: it serves images, and fetches those that it lacks from the other
+mirrors. They find each other by gossip, in which each mirror and the agent is a *member* with a status such as
+`alive` or `left`. Each process has a loopback address of its own. The mirrors serve images from OCI layouts in
+directories, so no containerd is needed.
+
+The last test covers `LoopbackNode`, the helper that starts such a mirror.
 """
 
 import socket
@@ -66,7 +72,7 @@ def test_mirrors_work_in_one_cluster_with_a_stock_agent(cluster: Cluster):
     for node in cluster.nodes:
         wait_until_equal(f"the members that {node.name} sees alive", node.nodes_alive, names, timeout_s=20)
 
-    # A pull between two mirrors works.
+    # The puller's layout is empty, so the layer can only come from the first node.
     wait_until(f"{puller.name} knows who has the image", partial(puller.knows_holders, IMAGE))
     pulled_bytes = sum(content.size for content in pull(puller.registry, IMAGE))
     assert pulled_bytes > len(LAYER)
@@ -74,6 +80,7 @@ def test_mirrors_work_in_one_cluster_with_a_stock_agent(cluster: Cluster):
     # The agent understands that a stopped mirror has left, and not failed.
     leaver.stop()
     wait_until_equal(f"the status of {leaver.name}", lambda: cluster.statuses_at_agent()[leaver.name], "left")
+    # No other member has changed its status.
     assert cluster.statuses_at_agent() == all_alive | {leaver.name: "left"}
 
 

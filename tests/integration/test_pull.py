@@ -1,8 +1,14 @@
 """Pulls by real containerds through the mirrors of three nodes, with a real registry.
 
-A *holder* is a node that has an image. To show that the holders deliver, a test stops the registry before its pull.
-Most such pulls are by digest, because a tag has to wait 10 s for the proof of an outage. The tests share one lab, so
-each has an image of its own.
+Each containerd asks its node's *mirror* (Rykte) before the registry. The mirror fetches the content from a *peer*,
+another node, if one has it. Such a node is a *holder* of the image. Otherwise the mirror responds 404, and
+containerd goes on to the registry.
+
+To show that the holders deliver, a test stops the registry before its pull. Most such pulls are by digest: a
+holder's tag may be outdated, so the mirror uses it only after the registry has failed for 10 s.
+
+The tests share one lab, so each has an image of its own. `Image.of` takes a seed and the size of each layer in
+bytes. `lab.upstream` is the registry, and `node.rykte` a node's mirror.
 """
 
 import json
@@ -76,7 +82,7 @@ def test_ctr_can_pull_from_a_peer(lab: Lab):
     assert puller.has_whole(image)
 
 
-def test_a_removed_image_is_no_longer_served_and_the_other_nodes_forget_it(lab: Lab):
+def test_a_removed_image_is_no_longer_served_or_announced(lab: Lab):
     node = lab.nodes["n1"]
     others = lab.nodes_except(node)
     image = Image.of("removed", 1000, MEBIBYTE)
@@ -93,6 +99,7 @@ def test_a_removed_image_is_no_longer_served_and_the_other_nodes_forget_it(lab: 
 
     node.remove("team/removed:v1")
 
+    # The tag goes at once, and each blob when containerd's garbage collection has deleted it.
     wait_until_equal("the mirror's status for the tag", partial(status_of, "v1"), 404)
     for digest in image.digests:
         wait_until_equal(f"whether containerd still has {digest}", partial(node.has_file, digest), False, timeout_s=30)
@@ -101,17 +108,19 @@ def test_a_removed_image_is_no_longer_served_and_the_other_nodes_forget_it(lab: 
         wait_until_forgotten(reference, holder=node, at=others, timeout_s=90)
 
 
-def test_an_image_that_no_node_has_gets_a_404_and_comes_from_the_registry(lab: Lab):
+def test_an_image_that_no_node_has_comes_from_the_registry(lab: Lab):
     node = lab.nodes["n2"]
     image = Image.of("nobody", 1000, MEBIBYTE)
     layer_digest = image.layers[1].digest
     lab.upstream.push(image, "team/nobody", "v1")
 
+    # The mirror's 404 has the error code that a registry would send.
     for path, oci_code in ("manifests/v1", "MANIFEST_UNKNOWN"), (f"blobs/{layer_digest}", "BLOB_UNKNOWN"):
         answer = node.rykte.registry("GET", f"team/nobody/{path}")
         assert answer.status == 404
         assert json.loads(answer.body)["errors"][0]["code"] == oci_code
 
+    # containerd then gets the layer from the registry.
     requests = lab.upstream.requests_during(lambda: node.pull("team/nobody:v1"))
     assert node.has_whole(image)
     assert any(layer_digest in request.path for request in requests)
@@ -133,7 +142,7 @@ def cut_link(node: Node) -> None:
 
 
 @pytest.mark.parametrize("lose_holder", [kill_mirror, cut_link])
-def test_another_holder_sends_the_rest_if_one_is_lost_in_a_layer(lab: Lab, lose_holder: Callable[[Node], None]):
+def test_a_second_holder_finishes_a_layer_if_the_first_is_lost(lab: Lab, lose_holder: Callable[[Node], None]):
     holders = [lab.nodes["n1"], lab.nodes["n2"]]
     puller = lab.nodes["n3"]
     repository = f"team/{lose_holder.__name__}"
@@ -145,6 +154,7 @@ def test_another_holder_sends_the_rest_if_one_is_lost_in_a_layer(lab: Lab, lose_
     for holder in holders:
         holder.namespace.slow_down(megabit_per_s=20)  # together, they need 13 s for the layer
 
+    # A failover is a switch to another holder in the middle of a blob.
     sent_before = {holder.name: holder.namespace.sent_bytes() for holder in holders}
     count_failovers = partial(puller.rykte.read_metric, "rykte_relay_failovers_total")
     failovers_before = count_failovers()
@@ -160,6 +170,7 @@ def test_another_holder_sends_the_rest_if_one_is_lost_in_a_layer(lab: Lab, lose_
             satisfies=lambda sent: max(sent.values()) > 8 * MEBIBYTE,
             timeout_s=20,
         )
+        # Lose the holder that has sent more, in the middle of the layer.
         spare, serving = sorted(holders, key=lambda holder: sent[holder.name])
         assert not call.is_done()
 
@@ -180,7 +191,7 @@ def test_another_holder_sends_the_rest_if_one_is_lost_in_a_layer(lab: Lab, lose_
     assert puller.has_whole(image)
 
 
-def test_the_same_mirror_serves_old_and_new_images_after_a_restart_of_containerd(lab: Lab):
+def test_a_mirror_serves_old_and_new_images_after_containerd_restarts(lab: Lab):
     node = lab.nodes["n1"]
     mirror_pid = node.rykte.process.pid
     old = Image.of("restart-old", 1000, MEBIBYTE)

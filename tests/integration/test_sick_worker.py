@@ -1,11 +1,14 @@
-"""What a real mirror logs and does if its worker crashes, hangs or is killed.
+"""What a real mirror logs and does if its worker crashes, hangs or is killed (`app/server/stacks.py`).
 
-A mirror is a master process with one worker. The tests send the worker a signal, upon which it runs a fault of
-`lab/loopback/sick.py` in its *hub*, which is gevent's event loop. A *stall* blocks the hub briefly, and must only be
-logged. A *freeze* blocks it for so long that the watchdog kills the worker. Both must also work with a *full log*: a
-pipe that nobody reads, so that each write blocks.
+A *mirror* is the Rykte server on a node. It is a master process with one worker, and the master replaces a worker
+that dies. An operator must be able to tell from the log where the worker was stuck, so the mirror logs its stack.
 
-The tests cover `app/server/stacks.py`, which logs the stacks.
+The tests send the worker a signal, upon which it runs a fault of `lab/loopback/sick.py` in its *hub*, which is
+gevent's event loop. A *stall* blocks the hub briefly, and must only be logged. A *freeze* blocks it for longer than
+`WATCHDOG_TIMEOUT_S`, so that the watchdog kills the worker. A fault is a function, and its name in the log shows
+that the right stack was logged.
+
+Both must also work with a *full log*: a pipe that nobody reads, so that each write blocks.
 """
 
 import json
@@ -76,7 +79,8 @@ class SickMirror:
         self.node.options = ("--log-level", "warning")
         self.start(log_descriptor=writer)
 
-        # The doctor soon reports the open mirror. If that line met a full log, it would block the hub.
+        # This mirror has no key, and its own health check, the doctor, soon logs a warning about that. If that line
+        # met a full log, it would block the hub. So wait for it first.
         received = bytearray()
 
         def read_log_so_far() -> bytearray:
@@ -184,7 +188,7 @@ def test_a_crash_or_a_freeze_logs_its_stack_and_a_new_worker_serves(mirror: Sick
 
 
 @pytest.mark.parametrize("fault", [sick.stall_in_sleep, sick.stall_in_loop])
-def test_a_stall_is_logged_once_with_its_stack_and_the_worker_lives_on(mirror: SickMirror, fault: Fault) -> None:
+def test_a_stall_is_logged_once_and_does_not_end_the_worker(mirror: SickMirror, fault: Fault) -> None:
     mirror.start()
 
     worker = mirror.cause_fault(fault)
@@ -205,7 +209,7 @@ def test_a_stall_with_the_gil_blames_no_code(mirror: SickMirror) -> None:
     assert "may not show the cause" in event
 
 
-def test_sigusr1_logs_all_stacks_but_no_value(mirror: SickMirror) -> None:
+def test_sigusr1_logs_all_stacks_without_the_values_of_variables(mirror: SickMirror) -> None:
     """The log has threads, and greenlets from before and after `gc.freeze`. Equal stacks are counted."""
     mirror.start()
     worker = mirror.cause_fault(sick.spawn_greenlets)
@@ -218,8 +222,10 @@ def test_sigusr1_logs_all_stacks_but_no_value(mirror: SickMirror) -> None:
 
     mirror.master.send_signal(signal.SIGUSR1)
 
+    # These functions run in the mirror's own threads and greenlets.
     for place in ("gossip.loop", "_send_heartbeats", "_wait_for_stop_or_restart"):
         mirror.wait_for_events_with(place)
+    # The fault's greenlets all wait in one function, with a secret in a variable.
     (waiting,) = mirror.events_with("wait_with_secret")
     assert f"({sick.WAITING_GREENLETS} times)" in waiting
     assert sick.SECRET not in mirror.log
@@ -250,6 +256,7 @@ def test_a_worker_that_cannot_log_its_stacks_goes_on_serving(mirror: SickMirror,
 
 
 def test_the_doctor_reports_three_lost_workers_but_not_two(mirror: SickMirror) -> None:
+    """`rykte doctor` names a node's faults, and exits with 1 if it finds any. Three restarts count as a fault."""
     mirror.start()
     started_at = mirror.node.read_metric("process_start_time_seconds")
     mirror.kill_worker_and_await_next()

@@ -1,4 +1,4 @@
-"""systemd accepts the unit for plain hosts, and rates it as hardened."""
+"""systemd accepts `examples/rykte.service`, which runs Rykte without Kubernetes, and rates it as hardened."""
 
 import subprocess
 import sys
@@ -29,6 +29,6 @@ def test_the_unit_is_valid(unit: Path) -> None:
 
 
 def test_the_unit_is_hardened(unit: Path) -> None:
-    """The unit's exposure is at most 2.5 of 10. A unit without hardening has 9.6."""
+    """systemd rates a unit's exposure from 0 to 10, and gives 9.6 without hardening. `--threshold=25` allows 2.5."""
     done = analyze("security", "--offline=true", "--threshold=25", unit)
     assert done.returncode == 0, done.stdout + done.stderr

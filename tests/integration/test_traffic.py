@@ -1,5 +1,9 @@
 """The mirrors report where the bytes of pulls came from, and the lab's own measurements agree.
 
+containerd asks the node's *mirror* (Rykte) before the registry. The mirror fetches a blob from a *peer*, another
+node, if one has it; such a peer is a *holder*. That is a *hit*. If a holder breaks off, the mirror continues at
+another, which is a *failover*. If no peer can deliver, a *miss*, containerd falls back to the registry.
+
 A mirror logs a line for each pull, and counts bytes in its metrics, which the web UI and `rykte status` add up. It
 never sees what the registry sends to containerd, so it infers those bytes from containerd's downloads. The tests
 compare all this with the registry's access log, and with the byte counters of the nodes' network links.
@@ -44,7 +48,8 @@ def shared_lab(release: Release) -> Iterator[Lab]:
     with Lab(release, ("n1", "n2", "n3"), immutable_tags="team/fixed:", more_releases=[DEFAULT_RELEASE] * 2) as lab:
         lab.repair_and_start()
         for node in lab.nodes.values():
-            # With a limit, a body never changes to several holders, which would discard the bytes on their way.
+            # Without a limit, a mirror may switch from one holder to several in the middle of a blob. That discards
+            # the bytes on their way, and the sums would differ. So set a limit that is never reached.
             node.rykte.options = ("--upload-rate", "100GB", "--zone", "east" if node.name == "n3" else "west")
         yield lab
 
@@ -132,6 +137,7 @@ def bytes_sent_on_links(lab: Lab) -> int:
 def start_mirrors_and_pull_from_failing_holders(lab: Lab) -> None:
     """Let n3 pull the image `failover` from two holders that break off. Together they complete only the first layer."""
     *holders, puller = lab.nodes.values()
+    # An interception is a proxy before a holder's mirror, which can cut its responses short.
     interceptions = [lab.interception(holder) for holder in holders]
     lab.start_mirrors(*(holder.name for holder in holders))
     for interception in interceptions:
@@ -146,7 +152,8 @@ def start_mirrors_and_pull_from_failing_holders(lab: Lab) -> None:
 
     for interception in interceptions:
         token = lab.directory / f"{interception.node.name}.token"
-        # Each response ends after `value` bytes.
+        # Each response ends after `value` bytes. Two responses of 6 MiB complete the first layer's 10 MiB, but
+        # responses of 0.9 MB leave most of the second layer to the registry.
         interception.set_faults(
             [
                 Fault("end", token, value=6 * MEBIBYTE, path=first_layer.digest),
@@ -166,10 +173,10 @@ def test_all_reports_agree_with_the_lab_after_each_kind_of_pull(shared_lab: Lab)
 
     # A failover: both holders break off, and the registry sends the rest.
     start_mirrors_and_pull_from_failing_holders(lab)
-    failover = wait_for_logged_pull(eastern, "failover", mebibytes=16)
+    failover = wait_for_logged_pull(eastern, "failover", mebibytes=16)  # layers of 10 and 6 MiB
     assert failover.outcome == "done"
     assert "peers_failed" in failover.fallback_reasons
-    assert failover.from_peers > 10 * MEBIBYTE
+    assert failover.from_peers > 10 * MEBIBYTE  # the whole first layer, and a part of the second
     assert failover.failovers >= 2
     assert failover.slowest_peer in ("n1", "n2")
     # The holders have counted bytes as sent that their interceptors kept off the links.
@@ -181,7 +188,7 @@ def test_all_reports_agree_with_the_lab_after_each_kind_of_pull(shared_lab: Lab)
     wait_until_tag_is_served("app", holders=[first], at=second)
     second.pull("app:v1")
 
-    # A download that all nodes share.
+    # All nodes pull a new image at the same time, and share one download from the registry.
     lab.upstream.namespace.slow_down(megabit_per_s=200)
     for (call,) in pull_everywhere(lab, Image.of("shared", 16 * MEBIBYTE, 4 * MEBIBYTE)).values():
         assert call.outcome().message == ""
@@ -200,6 +207,7 @@ def test_all_reports_agree_with_the_lab_after_each_kind_of_pull(shared_lab: Lab)
 
     miss, hit, outage = (wait_for_logged_pull(node, "app", mebibytes=40) for node in (first, second, eastern))
     assert miss.from_peers == 0
+    # The reason `first` says that no node had the content yet.
     assert "first" in miss.fallback_reasons
     assert hit.from_registry == 0
     assert outage.from_registry == 0
@@ -261,6 +269,7 @@ def test_a_cancelled_pull_and_a_pull_past_the_mirror_are_counted(shared_lab: Lab
     call.cancel()
     cancelled = wait_for_logged_pull(node, "cancelled", mebibytes=1)
     assert cancelled.outcome == "failed"
+    # The count is at least the MiB that was awaited. It is at most what the registry has sent of the 64 MiB.
     assert MEBIBYTE <= cancelled.from_registry <= registry_host.sent_bytes() < 64 * MEBIBYTE
 
     # A pull that never asks the mirror counts too.
@@ -276,7 +285,7 @@ def test_a_cancelled_pull_and_a_pull_past_the_mirror_are_counted(shared_lab: Lab
     assert node.rykte.read_metric("rykte_registry_bytes_total") - cancelled.from_registry == whole_image
 
 
-def test_a_cache_is_named_as_a_possible_sender(shared_lab: Lab) -> None:
+def test_a_cache_in_hosts_toml_is_named_as_a_possible_sender(shared_lab: Lab) -> None:
     """The mirror can't see which host of hosts.toml has sent an image. So a rollout names them all, on any node."""
     node, other, _ = shared_lab.nodes.values()
     cache = f"{shared_lab.upstream.namespace.address}:{UPSTREAM_PORT}"  # the lab's registry under another name

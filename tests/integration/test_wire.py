@@ -1,11 +1,17 @@
-"""Compares a pull and its check on the wire, at the registry and at its token service.
+"""A check sends the same requests as the pull that it repeats, at the registry and at its token service.
 
-After a pull's request has failed, the mirror runs a *check*: it lets containerd repeat the request, to learn whether
-the registry is down. A check that differs from the pull can fail at a healthy registry, and the cluster then gives a
-private image to a pod without a secret. So each difference must have a reason, in `Difference`.
+containerd asks the node's *mirror* (Rykte) before the registry. After a pull's request has failed, the mirror runs a
+*check*: it lets containerd repeat the request, to learn whether the registry is down. If so, the mirror answers with
+the image that another node has. Suppose that a check lacked the client certificate that the pull sends. It would
+fail at a healthy registry, and a pod without a secret could then get a private image. So each difference must have a
+reason, in `Difference`.
 
 containerd 2 pulls through its *transfer* service, or *locally* in its CRI plugin if config.toml has a login.
-containerd 1.x always pulls locally.
+containerd 1.x always pulls locally. The two ways send different headers, so the lab has a node for each, and the
+node `plain` without any such settings.
+
+The repository's name decides the login: `basic` needs the password with each request, `private` a token for the
+password, and `public` any token. A *guest* is a client that gets its token without a secret.
 """
 
 import shutil
@@ -182,6 +188,7 @@ def record_pull_and_checks(
     requests = [request for request in registry.received if f"/{repository}" in request.path]
 
     # The pull, the checks, and the pull's repetition follow each other. Each ends with a HEAD that has the full login.
+    # So the first such HEAD ends the pull, the last one the repetition, and the last but one the checks.
     last_head = [request for request in requests if request.method == "HEAD"][-1]
     ends = [index + 1 for index, request in enumerate(requests) if Step.of(request) == Step.of(last_head)]
     end_of_pull = ends[0]
@@ -200,6 +207,7 @@ def visible_fields(request: Received) -> dict[str, str]:
 
 
 def differences_within_step(pull: Received, check: Received) -> Iterator[Difference | str]:
+    """Yield each field in which a check's request differs from the pull's request of the same step."""
     service = Step.of(pull).service
     pull_fields = visible_fields(pull)
     check_fields = visible_fields(check)
@@ -235,6 +243,7 @@ def differences(pull: Sequence[Received], checks: Sequence[Received]) -> Iterato
 
 
 def expected_differences(release: Release, node_name: str, label: str, repository: str) -> set[Difference]:
+    """Return the differences that this case must show. `Difference` gives the reason for each."""
     expected = set()
     if is_containerd_1(release) or label == _NODE_LOGIN:
         expected.add(Difference.RANDOM_TAG)
