@@ -1,10 +1,16 @@
 """The web UI in a real Chromium.
 
-The first test watches a pull between two real mirrors. The others serve the real UI and API for a `FakeFleet`, whose
-mirrors report whatever `state` the test gives them. The UI polls, so a change of that state soon shows on the page.
-A *rollout* is the pulls of one image on several nodes, which the UI draws as a graph of who copies from whom.
+Each node runs a *mirror*, the Rykte server from which its containerd pulls. A mirror fetches an image from a *peer*,
+another node, if one has it, and otherwise leaves it to the registry. The web UI shows the nodes, their images and
+their pulls. A *rollout* is the pulls of one image on several nodes, which the UI draws as a graph: a pull's `parent`
+is the node from which it copies.
 
-After each test, the fixture `page` asserts that the console has no error, and that no request has left the origin.
+The first test watches a pull between two real mirrors. The others serve the real UI and API for a `FakeFleet`, whose
+mirrors report whatever `state` the test gives them. `fake_cluster` builds such a fleet, by default of three nodes
+named `node-0` and so on. The UI polls, so a change of the state soon shows on the page.
+
+`page.open(…, wait_for=…)` fails unless the text appears, so it is a check too. After each test, the fixture `page`
+asserts that the console has no error, and that no request has left the origin.
 """
 
 import random
@@ -204,7 +210,10 @@ def wait_until_client_is_to_blame(mirror: LoopbackNode) -> None:
     )
 
 
-def test_a_real_pull_shows_its_progress_and_its_cause_and_then_the_holders_death(page: Page, tmp_path: Path) -> None:
+# -- a real pull -------------------------------------------------------------------
+
+
+def test_the_ui_follows_a_real_pull_and_the_death_of_its_source(page: Page, tmp_path: Path) -> None:
     image = build_image(layers=[random.Random(0).randbytes(MB) * 100])
     (layer,) = image.layers
     holder, puller = start_holder_and_puller(page, tmp_path, image)
@@ -241,6 +250,9 @@ def test_a_real_pull_shows_its_progress_and_its_cause_and_then_the_holders_death
     page.open("nodes", wait_for="node-1")
     holder.kill()
     page.wait_for("node-1", "tr:has(.status.error)")
+
+
+# -- pulls and rollouts ------------------------------------------------------------
 
 
 def test_a_rollout_draws_a_line_to_each_node_from_its_source(page: Page) -> None:
@@ -332,7 +344,8 @@ def test_an_attempt_without_a_manifest_shows_its_reason_and_no_figures(page: Pag
 
 
 @pytest.mark.parametrize("caches", [pytest.param((), id="no cache"), pytest.param((air_gap.CACHE,), id="a cache")])
-def test_in_an_air_gap_not_even_a_legend_or_a_tooltip_names_a_registry(page: Page, caches: tuple[str, ...]) -> None:
+def test_in_an_air_gap_the_views_of_pulls_name_no_registry(page: Page, caches: tuple[str, ...]) -> None:
+    """An air gap has no registry, so the word would mislead. One node's pull has failed, and the other's has worked."""
     fleet = fake_cluster(nodes=2)
     second_attempt = air_gap.cached_layer() if caches else air_gap.from_peers()
     pulls = [replace(air_gap.lost_layer(caches), id="0000000a"), replace(second_attempt, id="0000000b")]
@@ -363,7 +376,10 @@ def test_a_pull_is_not_shown_as_done_while_its_unpacking_can_still_fail(page: Pa
     page.open(f"pulls/{pull.id}", wait_for=f"Unpacking on {pull.node}")
 
 
-def test_an_image_with_a_layer_on_no_node_is_listed_as_lost_among_the_last_copies(page: Page) -> None:
+# -- images and the search ---------------------------------------------------------
+
+
+def test_an_image_with_a_layer_on_no_node_is_listed_as_lost(page: Page) -> None:
     fleet = fake_cluster()
     missing_layer = str(Digest.of(b"base"))
     fleet.mirrors[1].images.append(replace(held_image(IMAGE), is_complete=False, missing=(missing_layer,)))
@@ -417,6 +433,9 @@ def test_the_search_finds_a_pull(page: Page) -> None:
     page.wait_for("redis:7")
 
 
+# -- faults, hostile data and accessibility ----------------------------------------
+
+
 def test_views_say_how_many_nodes_they_leave_out_and_why(page: Page) -> None:
     fleet = fake_cluster(nodes=4, images=3)
     too_large_report = b"[" + b"0," * MAX_VALUES + b"0]"
@@ -445,6 +464,7 @@ def test_markup_in_names_and_findings_is_shown_as_text_in_every_view(page: Page)
     for path, text in text_by_view.items():
         page.open(path, wait_for=text)
         page.wait_for(hostile)
+        # The markup has neither run nor created an element.
         assert page.browser.run("return window.hacked") is None
         assert page.browser.run("return document.querySelector('main :is(img, script)')") is None
 
@@ -478,7 +498,7 @@ def test_the_url_of_an_unknown_view_rollout_or_pull_gives_a_reason(page: Page) -
     page.open("pulls/00000000", wait_for="00000000")
 
 
-def test_an_outage_comes_first(page: Page) -> None:
+def test_the_overview_shows_an_outage_first(page: Page) -> None:
     """The overview begins with the registry that is down, however many others a tenant has invented."""
     fleet = fake_cluster()
     invented = [f"a{number}.example" for number in range(250)]
