@@ -1,10 +1,13 @@
-"""Real mirrors with a key file: which requests they refuse, and what attackers in the cluster can do.
+"""Real mirrors with a key file refuse every client that lacks the cluster's key.
 
-A mirror accepts two credentials, which are both made from the cluster's key. The *token* is a fixed text that
-containerd sends. A *signature* is what another mirror sends: it is valid for one address and path, and for a few
-minutes. Mirrors learn who has which content by exchanging *filters*, which are compact lists of their digests and tags.
+A mirror serves the node's images, private ones included, and any pod can reach its port. So it demands one of two
+credentials, which are both made from the key. The *token* is a fixed text that containerd sends. A *signature* is what
+another mirror sends: it is valid for one address and path, and for a few minutes. A mirror that runs without this check
+is called *open*.
 
-Each test runs twice, since the fixture `net` lets the mirrors listen as in a pod, and as in the host's network.
+The tests have no containerd: they send its requests themselves. Most share one `Cluster`, in which the mirrors `holder`
+and `victim` have the image, and `third` must get it from them. Each test runs twice, since the fixture `net` lets the
+mirrors listen as in a pod, and as in the host's network.
 """
 
 import json
@@ -32,8 +35,8 @@ from lab.waiting import wait_until, wait_until_equal
 from tests.integration import impostor
 from tests.integration.machines import Machine, Network
 
-NAME = "registry.example/app:1"
-IMAGE = build_image([b"right"])
+IMAGE_NAME = "registry.example/app:1"
+IMAGE = build_image([b"right"])  # the content of its only layer
 STRANGERS_IMAGE = build_image([b"of the stranger"])
 TAG_PATH = "/v2/app/manifests/1?ns=registry.example"
 LAYER_PATH = f"/v2/app/blobs/{IMAGE.layers[0].digest}?ns=registry.example"
@@ -50,13 +53,13 @@ class Cluster:
         self.net = net
         self.keys = net.keys("keys")
         self.token = bearer_header(read_http_keys(self.keys)[0])
-        self.holder = Machine(net, "holder", {NAME: IMAGE}, keys=self.keys)
-        self.victim = Machine(net, "victim", {NAME: IMAGE}, keys=self.keys)
+        self.holder = Machine(net, "holder", {IMAGE_NAME: IMAGE}, keys=self.keys)
+        self.victim = Machine(net, "victim", {IMAGE_NAME: IMAGE}, keys=self.keys)
         self.third = Machine(net, "third", {}, keys=self.keys)
         self.pod = net.plug_in("pod")
         net.start(self.holder, self.victim, self.third)
 
-        for reference in (NAME, str(IMAGE.layers[0].digest)):
+        for reference in (IMAGE_NAME, str(IMAGE.layers[0].digest)):
             wait_until_equal(
                 f"the holders of {reference} that third knows",
                 partial(self.third.holders, reference),
@@ -97,6 +100,9 @@ def metric_total(machine: Machine, prefix: str) -> float:
     return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith(prefix))
 
 
+# A request needs the token or a fitting signature.
+
+
 def test_each_request_without_a_credential_gets_an_empty_401(cluster: Cluster) -> None:
     methods = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE")
     paths = ["/", "/v2", "/v2/", TAG_PATH, LAYER_PATH, f"/v2/other/manifests/{IMAGE.digest}", "/v2/a/tags/list"]
@@ -108,7 +114,7 @@ def test_each_request_without_a_credential_gets_an_empty_401(cluster: Cluster) -
 
 
 def test_a_refusal_has_no_challenge(cluster: Cluster) -> None:
-    """containerd would respond to a challenge with the pod's pull secret."""
+    """A 401 usually has the header `WWW-Authenticate`. containerd would respond to that with the pod's pull secret."""
     for machine in (cluster.holder, cluster.third):
         refusal = cluster.ask_from_pod(machine, "GET", TAG_PATH)
 
@@ -137,18 +143,23 @@ def test_wrong_credentials_and_replayed_signatures_are_refused(cluster: Cluster)
         return cluster.ask_from_pod(machine, "GET", LAYER_PATH, Authorization=credential, Host=holder_address)
 
     token_of_another_key = bearer_header(http_key(new_key().encode()))
-    pull_secret = "Basic dTpw"
+    pull_secret = "Basic dTpw"  # u:p in base64
     expired_signature = sign_for_holder(LAYER_PATH, sent_at=now - CLOCK_TOLERANCE_S - 60)
     assert_refused(get_layer(cluster.holder, token_of_another_key))
+    # The token is derived from the key, so the key itself is no credential, in either spelling.
     assert_refused(get_layer(cluster.holder, f"Bearer {line_of_key_file}"))
     assert_refused(get_layer(cluster.holder, f"Bearer {key.hex()}"))
     assert_refused(get_layer(cluster.holder, pull_secret))
-    assert_refused(get_layer(cluster.holder, sign_for_holder(TAG_PATH)))
+    assert_refused(get_layer(cluster.holder, sign_for_holder(TAG_PATH)))  # signed for another path
     assert_refused(get_layer(cluster.holder, expired_signature))
 
     # The right signature works, but only at the mirror for which it was made.
     assert get_layer(cluster.holder, sign_for_holder(LAYER_PATH)).status == 200
     assert_refused(get_layer(cluster.third, sign_for_holder(LAYER_PATH)))
+
+
+# An impostor has no key, but receives the connections to a real mirror, for example after taking over its address. A
+# mirror must therefore check the responses of other mirrors too.
 
 
 @contextmanager
@@ -182,6 +193,8 @@ def test_an_impostor_at_a_mirrors_address_cannot_change_a_tag(cluster: Cluster) 
             cluster.resolve_tag_at_third()
             return len(logged_head_requests(request_log))
 
+        # Each resolution asserts that `third` has not accepted the impostor's digest. `third` may ask the honest holder
+        # instead, so repeat until the impostor has had many chances.
         wait_until(
             "the impostor was asked for the tag more than ten times",
             resolve_and_count_impostors_requests,
@@ -203,6 +216,11 @@ def test_an_impostor_at_a_mirrors_address_cannot_change_a_tag(cluster: Cluster) 
             satisfies=lambda log: "can't prove that it has a key" in log,
         )
         assert impostor.IMAGE.digest.hex not in cluster.third.log()
+
+
+# Mirrors find each other by gossip, which is encrypted. The nodes that take part are the members. They learn who has
+# which content by exchanging filters over HTTP: compact lists of their digests and tags. A stranger is a mirror that
+# lacks the key for HTTP.
 
 
 @contextmanager
@@ -230,7 +248,7 @@ def test_a_member_with_only_the_gossip_key_neither_serves_nor_learns_anything(
     cluster: Cluster, name: str, has_own_key: bool
 ) -> None:
     """Serf agents tell the gossip key to every member. The stranger has another image under our tag, and a new tag."""
-    images = {NAME: STRANGERS_IMAGE, f"registry.example/{name}:1": STRANGERS_IMAGE}
+    images = {IMAGE_NAME: STRANGERS_IMAGE, f"registry.example/{name}:1": STRANGERS_IMAGE}
     path_of_new_tag = f"/v2/{name}/manifests/1?ns=registry.example"
     own_keys = cluster.net.keys(f"keys of {name}") if has_own_key else None
     stranger = Machine(cluster.net, name, images, "--engine", "serf", keys=own_keys)
@@ -254,7 +272,8 @@ def test_a_member_with_only_the_gossip_key_neither_serves_nor_learns_anything(
             timeout_s=60,
         )
 
-        assert stranger.holders(NAME) <= {name}
+        # No filter has passed in either direction: the stranger knows no holder but itself.
+        assert stranger.holders(IMAGE_NAME) <= {name}
         assert metric_total(stranger, "rykte_directory_filters") == 0
         wait_until_equal(
             "third has only the filters of holder and victim",
@@ -283,6 +302,9 @@ def test_a_stranger_cannot_join(net: Network) -> None:
         stranger.process.stop()
 
 
+# No output of a mirror reveals a secret.
+
+
 def send_raw_header(machine: Machine, header_line: str) -> str:
     """Request the layer with a header that an HTTP client might refuse to send. Return the start of the response."""
     with machine.namespace.connect(REGISTRY_PORT) as connection:
@@ -293,7 +315,7 @@ def send_raw_header(machine: Machine, header_line: str) -> str:
 def test_no_secret_is_in_a_debug_log_a_metric_or_a_response(cluster: Cluster) -> None:
     (key,) = read_http_keys(cluster.keys)
     signature = Access([key], time.time).sign("GET", "x", LAYER_PATH, {})
-    pull_secret = "cGxhbnRlZDpwbGFudGVk"
+    pull_secret = "cGxhbnRlZDpwbGFudGVk"  # planted:planted in base64
     credentials = (f"Basic {pull_secret}", signature, cluster.token)
     # Two of these names are malformed, because an error message might quote such a line.
     header_names = ("Authorization", "Authorization ", "Author\tization")
@@ -306,13 +328,16 @@ def test_no_secret_is_in_a_debug_log_a_metric_or_a_response(cluster: Cluster) ->
         for path in ("/metrics", "/readyz", "/api/v1/status", "/api/v1/members", "/api/v1/doctor"):
             output += machine.admin(path).body.decode()
 
-    assert "refused clients" in output
+    assert "refused clients" in output  # so the output does cover the refusals
     code_of_signature = signature[-64:]  # a SHA-256 in hex
     bare_token = cluster.token.removeprefix("Bearer ")
     secrets = (*cluster.keys.read_text().split(), key.hex(), bare_token, code_of_signature, pull_secret)
     assert [secret for secret in secrets if secret in output] == []
 
 
+# An open cluster can be upgraded node by node to one that demands credentials.
+
+#: Plays a mirror of an older version.
 OLDER_PROGRAM = (sys.executable, "-m", "tests.integration.older")
 
 
@@ -328,7 +353,9 @@ def test_no_pull_fails_while_open_nodes_are_upgraded_to_need_a_credential(net: N
     """Old and new mirrors send no requests to each other. They respond with 404, so containerd goes to the registry."""
     keys = net.keys("keys of the upgrade")
     token = bearer_header(read_http_keys(keys)[0])
-    holders = [Machine(net, f"node-{n}", {NAME: IMAGE}, "--open", keys=keys, program=OLDER_PROGRAM) for n in (1, 2)]
+    holders = [
+        Machine(net, f"node-{n}", {IMAGE_NAME: IMAGE}, "--open", keys=keys, program=OLDER_PROGRAM) for n in (1, 2)
+    ]
     empty_nodes = [Machine(net, f"node-{n}", {}, "--open", keys=keys, program=OLDER_PROGRAM) for n in (3, 4)]
     nodes = holders + empty_nodes
     seeds = ",".join(holder.namespace.address for holder in holders)
@@ -355,6 +382,6 @@ def test_no_pull_fails_while_open_nodes_are_upgraded_to_need_a_credential(net: N
 
     wait_until_equal("all new nodes serve the layer", get_layer_everywhere, {200}, timeout_s=60)
     print(f"pulls during the upgrade: {count_by_status[200]} from mirrors, {count_by_status[404]} from the registry")
-    assert count_by_status[404] > 0
+    assert count_by_status[404] > 0  # so there was a time when old and new mirrors could not help each other
     answer_without_token = holders[0].get(LAYER_PATH)
     assert answer_without_token.status == 401

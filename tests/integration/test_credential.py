@@ -1,7 +1,11 @@
 """containerd's credential for the mirror: which host gets it, what happens without it, and how its key is changed.
 
-`rykte mirror add` makes a token from the first key of the key file, and writes it into hosts.toml as a header for the
-mirror. If the mirror refuses containerd's token, containerd goes on to the registry, so the pull still works.
+Each node runs a mirror, which serves images that other nodes have, but only to clients that know the cluster's key. So
+`rykte mirror add` makes a *token* from the first key of the key file, and writes it into hosts.toml as a header for the
+mirror. If the mirror refuses the token, containerd goes on to the registry, so the pull still works.
+
+The tests use two nodes with real containerds. `rykte.mirror_add` runs that command with the given options, and
+`rykte.add_to_containerd` runs it with the right ones. `lab.upstream` is the registry.
 """
 
 import base64
@@ -57,6 +61,9 @@ def share_new_image(lab: Lab, repository: str, *, holder: Node, with_node: Node)
     return image
 
 
+# The token decides whether a pull uses the mirror. It reaches no other host.
+
+
 def test_with_the_right_credential_everything_comes_from_the_mirror(lab: Lab) -> None:
     node = lab.nodes["n2"]
     image = share_new_image(lab, "team/right", holder=lab.nodes["n1"], with_node=node)
@@ -93,7 +100,7 @@ def test_without_the_right_credential_everything_comes_from_the_registry(
 
 
 @pytest.mark.parametrize("has_token", [True, False], ids=["with the token", "without the token"])
-def test_the_mirror_never_gets_the_pull_secret_and_no_other_host_gets_the_token(lab: Lab, has_token: bool) -> None:
+def test_each_credential_reaches_only_its_own_host(lab: Lab, has_token: bool) -> None:
     node = lab.nodes["n1"]
     registry_host = lab.upstream.namespace
     repository = "team/secrets-with" if has_token else "team/secrets-without"
@@ -121,12 +128,17 @@ def test_the_mirror_never_gets_the_pull_secret_and_no_other_host_gets_the_token(
         node.pull(f"{repository}:v1", login=LOGIN)
 
     assert node.has_whole(image)
+    # `heads` is the text of all request lines and headers that a recorder has seen.
     assert (token in mirror.heads) == has_token
     assert pull_secret not in mirror.heads
-    assert image.layers[0].digest in cache.heads
+    assert image.layers[0].digest in cache.heads  # so containerd has really asked the cache
     assert token not in cache.heads
     assert pull_secret in registry.heads
     assert token not in registry.heads
+
+
+# A mirror accepts each key of its key file, so the key can be changed without a refusal: add the new key, put it first,
+# rewrite hosts.toml, and remove the old key. `change_keys` sets the keys of the file, in their order.
 
 
 def introduce_new_key(lab: Lab) -> str:
@@ -138,7 +150,7 @@ def introduce_new_key(lab: Lab) -> str:
     return new
 
 
-def test_no_request_is_refused_while_the_key_is_changed_in_the_documented_order(lab: Lab) -> None:
+def test_the_documented_key_change_causes_no_refusal(lab: Lab) -> None:
     first = lab.nodes["n1"]
     second = lab.nodes["n2"]
     nodes = (first, second)
@@ -171,7 +183,8 @@ def test_no_request_is_refused_while_the_key_is_changed_in_the_documented_order(
     assert count_refusals(*nodes) == refusals_before
 
 
-def test_the_doctor_reports_the_token_of_a_removed_key_until_hosts_toml_is_rewritten(lab: Lab) -> None:
+def test_the_doctor_reports_an_outdated_token_until_hosts_toml_is_rewritten(lab: Lab) -> None:
+    """`rykte doctor` checks a node, and gives each fault that it finds a name."""
     node = lab.nodes["n1"]
     lab.upstream.push(Image.of("removed-key", 1000, MEBIBYTE), "team/removed-key", "v1")
     lab.nodes["n2"].pull("team/removed-key:v1")
@@ -182,6 +195,7 @@ def test_the_doctor_reports_the_token_of_a_removed_key_until_hosts_toml_is_rewri
     report = wait_for_faults(node.rykte.diagnose, "credential-refused", "mirror-not-asked")
     (description,) = descriptions_of(report, "credential-refused")
     assert "another key" in description
+    # n2 has the image, so a request to the registry shows that the mirror has refused containerd.
     requests_to_registry = lab.upstream.requests_during(lambda: node.pull("team/removed-key:v1"))
     assert requests_to_registry != []
 

@@ -1,7 +1,11 @@
-"""A pull from a peer that is much too slow goes to the registry, but only if the registry can deliver.
+"""A pull from another node that is much too slow goes to the registry, but only if the registry can deliver.
 
-The mirror of n2 gets an image from n1, the *holder*, whose link is slow. When the pull is late, the mirror ends its
-responses, and containerd continues at the registry. `make bench NAME=slowdown` measures the times.
+n2 pulls an image, and its mirror gets the layers from n1, the *holder*. The tests limit the holder's link, by default
+to 8 Mbit/s, which is about 1 MiB in a second. The registry would be much faster. So when the pull is *late*, which
+means that it has taken too long, the mirror ends its responses, and containerd continues at the registry.
+
+That would harm the pod if the registry is down or refuses the layers, since a slow pull is better than a failed one.
+Both nodes have real containerds. `make bench NAME=slowdown` measures the times.
 """
 
 from collections.abc import Iterator
@@ -36,7 +40,7 @@ def give_image_to_slow_holder(lab: Lab, repository: str, *, layers_mib: list[int
     return image
 
 
-def test_the_registry_sends_the_rest_of_a_late_layer_and_the_metrics_count_it(lab: Lab) -> None:
+def test_the_registry_sends_the_rest_of_a_late_layer(lab: Lab) -> None:
     node = lab.nodes["n2"]
     image = give_image_to_slow_holder(lab, "late", layers_mib=[30])  # the holder would need 30 s
     sent_before = sent_bytes(lab, image)
@@ -50,24 +54,26 @@ def test_the_registry_sends_the_rest_of_a_late_layer_and_the_metrics_count_it(la
         lambda: node.rykte.read_metric("rykte_pulls_total", outcome="done", fell_back="yes"),
         timeout_s=30,
     )
+    # The mirror does not carry the registry's bytes, but its metric must agree with the registry's own log.
     counted_by_mirror = node.rykte.read_metric("rykte_registry_bytes_total") - counted_before
     sent_by_registry = sent_bytes(lab, image) - sent_before
     assert counted_by_mirror == pytest.approx(sent_by_registry, rel=0.02)
-    assert counted_by_mirror > 10 * MEBIBYTE
+    assert counted_by_mirror > 10 * MEBIBYTE  # so the registry has sent more than a third of the layer
 
 
 @pytest.mark.parametrize(
     ("layers_mib", "megabit_per_s"),
     [pytest.param([11], 8, id="a large layer is late"), pytest.param([1, 1, 1, 1], 2, id="small layers stall")],
 )
-def test_the_second_attempt_stays_with_the_slow_holder_if_the_registry_refuses_the_layers(
+def test_a_retry_stays_with_the_slow_holder_if_the_registry_refuses_layers(
     lab: Lab, layers_mib: list[int], megabit_per_s: int
 ) -> None:
     node = lab.nodes["n2"]
     repository = f"refused-{megabit_per_s}"
     image = give_image_to_slow_holder(lab, repository, layers_mib=layers_mib, megabit_per_s=megabit_per_s)
 
-    # The registry responds to other requests, so the mirror may send the first attempt there.
+    # The registry refuses only blobs, and so looks healthy. The mirror may therefore send the first attempt there,
+    # which then fails. The second attempt, which a kubelet would make, must succeed.
     with lab.upstream.refusing_requests(node.namespace, status=403, path="/blobs/"):
         first_attempt = node.try_pull(f"{repository}:v1")
         if not first_attempt.ok:
@@ -76,7 +82,7 @@ def test_the_second_attempt_stays_with_the_slow_holder_if_the_registry_refuses_t
     assert node.has_whole(image)
 
 
-def test_the_first_attempt_stays_with_the_slow_holder_if_the_registry_is_down(lab: Lab) -> None:
+def test_a_pull_stays_with_the_slow_holder_if_the_registry_is_down(lab: Lab) -> None:
     node = lab.nodes["n2"]
     image = give_image_to_slow_holder(lab, "outage", layers_mib=[10])
     lab.upstream.process.kill()

@@ -1,4 +1,9 @@
-"""Runs the tests of `engine_suite.py` with the default engine, which is embedded in the mirror."""
+"""Runs the tests of `engine_suite.py` with the default engine.
+
+The *engine* is the part by which mirrors find each other and exchange gossip. The default one is embedded in the
+mirror's process, and the alternative is a separate Serf agent. Both must pass the same suite, so the class below
+inherits all its tests.
+"""
 
 from collections.abc import Iterator
 

@@ -1,10 +1,17 @@
-"""A pod's error names the cause, and the registry gets neither more requests nor the mirror's token.
+"""If a pull fails, the pod's error names the real cause, although containerd has also asked a mirror.
 
-A hosts.toml names the mirror before the registry, and usually again as the *last entry* behind it. containerd shows
-only one of its hosts' errors, so the mirror's "not found" could hide the registry's real cause. Most tests therefore
-make the same pull on the node `bare`, which has no mirror, and compare the results.
+containerd tries the hosts of a hosts.toml in turn, and shows only one of their errors. Say that the mirror has no such
+image, and the registry then responds with "429 Too Many Requests". The pod could show the mirror's "not found", which
+hides the cause. So Rykte usually names the mirror twice: before the registry, and again as the *last entry* behind it.
+There the mirror can add a *hint* to the error, which starts with "rykte:". This must cost the registry no further
+requests, and must leak no credential.
 
-In a `ScriptedRegistry`, repositories with `private` or `basic` in their name need the login. Pulls send it by default.
+Most tests make the same pull on two real containerds, and compare: `node` has a mirror, and `bare` has none. A third
+node, `holder`, has a mirror from which `node` can get images.
+
+Each test starts its own `ScriptedRegistry`. Its `faults` map a pattern of paths to the status that they get. `push`
+returns an image's name, with the tag `main`, and the image. Repositories with `private` in their name need a bearer
+token, and those with `basic` need Basic authentication. `try_pull` sends the right login by default.
 """
 
 import re
@@ -38,6 +45,9 @@ def shared_lab(release: Release) -> Iterator[Lab]:
         yield lab
 
 
+# The error of a failed pull names the cause.
+
+
 @dataclass(frozen=True)
 class FailingPull:
     """A pull, and a text that its error must contain."""
@@ -63,7 +73,8 @@ def test_the_first_error_for_a_tag_names_the_same_cause_as_without_rykte(shared_
         ScriptedRegistry(shared_lab, certificate=UNTRUSTED) as untrusted,
         ScriptedRegistry(shared_lab, certificate=None) as without_tls,
     ):
-        # A peer has the tags for which the registry refuses the pull. That must not hide the refusal.
+        # The holder gets these images while the registry still works. That another node has a tag must not hide the
+        # registry's later refusal.
         shared = dict(map(registry.push, ("private", "basic", "400", "403", "404", "429", "token-429")))
         at_once(lambda name: pull_and_share(holder, name, shared[name], with_node=node), list(shared))
         # From now on, a repository's name says with which status the registry or its token service responds.
@@ -71,12 +82,15 @@ def test_the_first_error_for_a_tag_names_the_same_cause_as_without_rykte(shared_
             registry.faults |= {f"^/v2/{status}/": status, f"^/token/token-{status}": status}
         address_without_certificate = f"{shared_lab.upstream.namespace.address}:{registry.port}"
         pulls = [
+            # The login is missing or wrong.
             FailingPull(f"{registry.name}/private:main", "pull access denied", login=NO_LOGIN),
             FailingPull(f"{registry.name}/private:main", "401 Unauthorized", login=WRONG_LOGIN),
             FailingPull(f"{registry.name}/basic:main", "no basic auth credentials", login=NO_LOGIN),
             FailingPull(f"{registry.name}/basic:main", "401 Unauthorized", login=WRONG_LOGIN),
+            # The tag `none` does not exist, which the registry reveals only after a login.
             FailingPull(f"{registry.name}/private:none", "401 Unauthorized", login=WRONG_LOGIN),
             FailingPull(f"{registry.name}/private:none", "not found"),
+            # The registry or its token service responds with an error.
             FailingPull(f"{registry.name}/400:main", "400 Bad Request"),
             FailingPull(f"{registry.name}/403:main", "403 Forbidden"),
             FailingPull(f"{registry.name}/404:main", "not found"),
@@ -85,11 +99,13 @@ def test_the_first_error_for_a_tag_names_the_same_cause_as_without_rykte(shared_
             FailingPull(f"{registry.name}/503:main", "503 Service Unavailable"),
             FailingPull(f"{registry.name}/token-429:main", "429 Too Many Requests"),
             FailingPull(f"{registry.name}/token-502:main", "502 Bad Gateway"),
+            # No connection comes about.
             FailingPull(f"{untrusted.name}/app:main", "certificate signed by unknown authority"),
             FailingPull(f"{address_without_certificate}/app:main", "x509: "),
             FailingPull(f"{without_tls.name}/app:main", "server gave HTTP response to HTTPS client"),
             FailingPull(f"{CLOSED_REGISTRY}/app:main", "connection refused"),
         ]
+        # Write a hosts.toml with the mirror for each of these registries.
         for pull in pulls:
             node.rykte.add_to_containerd(registry=pull.name.partition("/")[0])
 
@@ -97,7 +113,7 @@ def test_the_first_error_for_a_tag_names_the_same_cause_as_without_rykte(shared_
         assert_errors_name_their_causes(node, pulls)
 
 
-def test_the_first_error_for_a_digest_names_the_same_cause_as_without_rykte(shared_lab: Lab) -> None:
+def test_the_first_error_for_a_digest_names_the_real_cause(shared_lab: Lab) -> None:
     _, node, bare = shared_lab.nodes.values()
     with ScriptedRegistry(shared_lab) as registry, ScriptedRegistry(shared_lab, certificate=UNTRUSTED) as untrusted:
         _, private = registry.push("private")
@@ -108,6 +124,7 @@ def test_the_first_error_for_a_digest_names_the_same_cause_as_without_rykte(shar
         pulls = [
             FailingPull(f"{registry.name}/private@{private.digest}", "pull access denied", login=NO_LOGIN),
             FailingPull(f"{registry.name}/private@{private.digest}", "401 Unauthorized", login=WRONG_LOGIN),
+            # This digest exists only in another repository.
             FailingPull(f"{registry.name}/private@{basic.digest}", "not found"),
             FailingPull(f"{registry.name}/basic@{basic.digest}", "no basic auth credentials", login=NO_LOGIN),
             FailingPull(f"{registry.name}/basic@{basic.digest}", "401 Unauthorized", login=WRONG_LOGIN),
@@ -128,6 +145,7 @@ def test_the_first_error_for_a_digest_names_the_same_cause_as_without_rykte(shar
 def test_a_cause_without_an_http_status_reaches_the_pod(
     shared_lab: Lab, repository: str, fault: int, cause: str
 ) -> None:
+    """The registry closes the connection without a response, or sends bytes that are no valid HTTP."""
     _, node, bare = shared_lab.nodes.values()
     with ScriptedRegistry(shared_lab) as registry:
         name, _ = registry.push(repository)
@@ -150,6 +168,10 @@ def test_a_cause_without_an_http_status_reaches_the_pod(
     ("part", "status"), [("manifest", 412), ("manifest", 429), ("config", 403), ("layer", 404), ("layer", 503)]
 )
 def test_a_failed_download_shows_a_hint_and_not_the_mirrors_not_found(shared_lab: Lab, part: str, status: int) -> None:
+    """The tag resolves, and then the registry refuses one part of the image.
+
+    Here the pod does not get the same error as without Rykte. It gets a hint that points to the registry.
+    """
     _, node, bare = shared_lab.nodes.values()
     with ScriptedRegistry(shared_lab) as registry:
         name, image = registry.push(f"private-{part}-{status}")
@@ -159,9 +181,14 @@ def test_a_failed_download_shows_a_hint_and_not_the_mirrors_not_found(shared_lab
         error_without_rykte = try_pull(bare, name).message
         error = try_pull(node, name).message
 
+    # Without Rykte, containerd shows the status with its text, such as "403 Forbidden", or "not found" for a 404.
     assert re.search(f"{status} [A-Z]|not found", error_without_rykte)
     assert f"rykte: fell back to {registry.name}" in error
     assert "not found" not in error
+
+
+# The mirror's entries in hosts.toml add no load on the registry, and leak no credential. There are two: the token that
+# containerd sends to the mirror, and the password for the registry.
 
 
 def test_containerd_is_never_redirected(shared_lab: Lab) -> None:
@@ -205,10 +232,12 @@ def test_a_healthy_pull_costs_the_registry_no_further_request_or_login(shared_la
     without_rykte = requests_from(bare, registry)
     with_rykte = requests_from(node, registry)
     assert authorized_content_requests(with_rykte) == authorized_content_requests(without_rykte)
+    # The totals also include the challenges and the requests for a bearer token.
     assert len(with_rykte) <= len(without_rykte)
 
 
 def entries_of_mirror(hosts_toml: str) -> list[Entry]:
+    """Return the mirror's entries in their order: `PLAIN` stands before the registry, and `LAST` behind it."""
     hosts = map(Entry.of_url, tomllib.loads(hosts_toml)["host"])
     return [entry for entry, address in hosts if address.endswith(f":{REGISTRY_PORT}")]
 
@@ -222,7 +251,7 @@ def entries_of_mirror(hosts_toml: str) -> list[Entry]:
         pytest.param("skip_verify = true\n[host]\n", True, [Entry.PLAIN], id="one file for two registries"),
     ],
 )
-def test_the_registry_never_gets_the_token_and_an_impostor_never_gets_the_password(
+def test_no_credential_leaks_whatever_the_operators_hosts_toml_contains(
     shared_lab: Lab, operators_file: str, is_linked: bool, expected_entries: list[Entry]
 ) -> None:
     """Where Rykte puts its entries depends on the hosts.toml that the operator has written."""
@@ -231,6 +260,7 @@ def test_the_registry_never_gets_the_token_and_an_impostor_never_gets_the_passwo
     directory = node.containerd.certs_dir / registry.name
     directory.mkdir()
     (directory / "hosts.toml").write_text(operators_file)
+    # A link makes the file serve a second registry too.
     if is_linked:
         directory.with_name("other.test").symlink_to(directory.name)
     node.rykte.add_to_containerd("_default")
@@ -248,15 +278,16 @@ def test_the_registry_never_gets_the_token_and_an_impostor_never_gets_the_passwo
     token = node.rykte.token.removeprefix("Bearer ")
     assert [request for request in registry.received if token in str(request)] == []
 
-    # A server without TLS takes over the registry's port.
+    # A server without TLS takes over the registry's port. It must get no HTTP request, and so no password.
     with ScriptedRegistry(shared_lab, certificate=None, port=registry.port) as impostor:
         assert not try_pull(node, f"{registry.name}/basic:other").ok
     assert impostor.received == []
 
 
-def test_a_pull_of_an_index_without_the_nodes_platform_is_listed_with_that_cause(
-    shared_lab: Lab, release: Release
-) -> None:
+# Failures that the registry does not cause.
+
+
+def test_the_mirrors_list_of_pulls_names_a_missing_platform(shared_lab: Lab, release: Release) -> None:
     """The mirror must know the cause even if containerd has deleted the index after the failure."""
     node = shared_lab.nodes["node"]
     with ScriptedRegistry(shared_lab) as registry:
@@ -267,7 +298,7 @@ def test_a_pull_of_an_index_without_the_nodes_platform_is_listed_with_that_cause
 
     ((state, problem),) = listed_pulls
     assert state == "failed"
-    is_containerd_1 = release.config_version() == 2
+    is_containerd_1 = release.config_version() == 2  # containerd 2 has version 3 of config.toml
     if not is_containerd_1:  # with 1.x, only the pull's details below are sure to name the platform
         assert "platform" in str(problem)
     (pull_id,) = (each["id"] for each in node.rykte.api("pulls?limit=100")["finished"] if each["image"] == name)

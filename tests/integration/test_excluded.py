@@ -1,7 +1,12 @@
 """`--registry-filter` keeps a registry out of the cluster completely, as SECURITY.md says.
 
-A mirror must neither advertise nor serve the content of an excluded registry, and must not reveal its digests by
-searching for them. That is hardest during a download, when containerd has not yet recorded where the content is from.
+Normally a node's mirror tells the other mirrors, its *peers*, which digests it has, serves them that content, and asks
+them for content that it lacks. An operator may not want that for a registry with secret images. The option is a regular
+expression for the image names to exclude. For those, a mirror must do none of the three, since even a question reveals
+a digest.
+
+That is hardest during a download, when containerd has not yet recorded where the content is from. The tests use real
+containerds, and the lab's registry is called `registry.test`.
 """
 
 import time
@@ -61,6 +66,7 @@ def test_an_excluded_registrys_content_is_never_served_advertised_or_searched_fo
     peer.pull("team/secret:v1")
     wait_until_known(*image.digests, holder=peer, at=node)
 
+    # A proxy in front of the peer's mirror records the head of each request that the node sends there.
     with RequestRecorder(lab, peer.namespace, RECORDER_PORT, to_port=REGISTRY_PORT) as recorder:
         peer.namespace.redirect(REGISTRY_PORT, RECORDER_PORT)
 
@@ -84,7 +90,8 @@ def test_an_excluded_registrys_content_is_never_served_advertised_or_searched_fo
         assert_serves_nothing_of(image, lab, node=node, asking_peer=peer)
         assert node.rykte.read_metric("rykte_advertised_keys") == 0
 
-        # The peer has received other requests of the node, but none with a digest, and none to share a download.
+        # Mirrors regularly fetch each other's lists of content, below `/directory/`. Such a request proves that the
+        # recorder works. No request may name a digest, or go to `/herd/`, where mirrors arrange to share a download.
         recorded = wait_until(
             "the recorder has a request for the peer's directory",
             lambda: recorder.heads,
@@ -103,4 +110,5 @@ def test_running_downloads_from_other_registries_are_still_shared(lab: Lab) -> N
 
     for (pull,) in pulls_by_node.values():
         assert pull.outcome().ok
+    # `growing` counts the bytes that a node has passed on from a file that it was still downloading.
     assert any(node.rykte.read_metric("rykte_sent_bytes_total", source="growing") > 0 for node in nodes)

@@ -1,6 +1,8 @@
-"""The most important rows of the fault matrix in `lab/faults`. `make faults` runs all rows.
+"""A pull survives the most important faults of the table in `lab/faults`. `make faults` runs the whole table.
 
-Each row breaks something while a node pulls an image from its peers, such as a peer's response or its link.
+In each row, a real containerd pulls an image that other nodes have, and something breaks on the way: for example, such
+a node sends a bad response, or loses its link. `run_row` stages the fault, pulls, and returns a `problem` if the pull
+went wrong.
 """
 
 import pytest
@@ -12,7 +14,7 @@ from lab.nodes.lab import Lab
 
 @pytest.mark.parametrize("row", [row for row in ROWS if row.important], ids=lambda row: row.name)
 def test_pull_survives(shared_lab: Lab, row: Row) -> None:
-    """The pull gets the right bytes. If the peers can get around the fault, it needs no registry."""
+    """The pull gets the right bytes. Unless the row allows the registry, the other nodes must deliver them all."""
     result = run_row(shared_lab, row, with_registry=row.may_use_registry)
 
     print(result.format_line())

@@ -1,10 +1,13 @@
-"""Mirrors that run as `gunicorn -k gevent wsgi:app` instead of `rykte serve`, with real containerds.
+"""The mirror also works if it is started as `gunicorn -k gevent wsgi:app` instead of `rykte serve`.
 
-The two nodes show both ways to bind gunicorn. On `n1`, it listens on the registry port, so all requests pass through
-it. `n2` has no `--bind`: its containerd uses gunicorn's default port, and other mirrors use the registry port, which
-the mirror opens itself.
+Each node runs a mirror, from which its containerd pulls. A mirror gets content from the mirror of a *holder*, which is
+another node that has the image. Under gunicorn, the whole mirror lives in one worker process, and
+`app/server/adapter.py` starts and stops it with that worker.
 
-The tests cover `app/server/adapter.py`.
+Other mirrors always connect to `REGISTRY_PORT`, where a mirror serves the registry API. The fixture's two nodes have
+real containerds, and show both ways to bind gunicorn. On `n1`, gunicorn listens on that port, so all requests pass
+through it. `n2` has no `--bind`: its containerd uses gunicorn's default port, and the mirror opens `REGISTRY_PORT`
+itself. `lab.upstream` is the real registry.
 """
 
 import os
@@ -38,7 +41,7 @@ GUNICORN_DEFAULT_PORT = 8000
 def shared_lab(release: Release) -> Iterator[Lab]:
     with Lab(release, ("n1", "n2")) as lab:
         lab.nodes["n1"].rykte.gunicorn_flags = ("--bind", f":{REGISTRY_PORT}")
-        lab.nodes["n2"].rykte.gunicorn_flags = ()
+        lab.nodes["n2"].rykte.gunicorn_flags = ()  # also an empty tuple selects gunicorn
         yield lab
 
 
@@ -48,6 +51,7 @@ def lab(shared_lab: Lab) -> Lab:
     shared_lab.repair_and_start()
     shared_lab.start_mirrors()
     rykte = shared_lab.nodes["n2"].rykte
+    # Write a hosts.toml that sends the containerd of n2 to gunicorn's default port.
     rykte.mirror_add("--mirror", f"http://127.0.0.1:{GUNICORN_DEFAULT_PORT}", "--key-file", rykte.key_file)
     return shared_lab
 
@@ -62,9 +66,13 @@ def share_new_image(lab: Lab, name: str, *, holder: Node, with_node: Node) -> Im
 
 
 def assert_new_image_comes_from_peer(lab: Lab, name: str, *, holder: Node, puller: Node) -> None:
+    """Let `puller` pull a new image while the registry is stopped, so that only the holder can have sent it."""
     image = share_new_image(lab, name, holder=holder, with_node=puller)
     lab.pull_from_peers(puller, f"team/{name}@{image.digest}")
     assert puller.has_whole(image)
+
+
+# Requests that pass through gunicorn are handled as under `rykte serve`.
 
 
 def test_containerds_pull_from_each_other(lab: Lab) -> None:
@@ -76,6 +84,7 @@ def test_containerds_pull_from_each_other(lab: Lab) -> None:
 
 @pytest.mark.parametrize(("name", "port"), [("n1", REGISTRY_PORT), ("n2", GUNICORN_DEFAULT_PORT)])
 def test_gunicorns_port_needs_the_token(lab: Lab, name: str, port: int) -> None:
+    """The token is the credential that containerd sends to its mirror."""
     node = lab.nodes[name]
 
     without_token = ask(node.namespace, port, "GET", "/v2/")
@@ -86,13 +95,17 @@ def test_gunicorns_port_needs_the_token(lab: Lab, name: str, port: int) -> None:
     assert with_token.headers["Server"] == "gunicorn"
 
 
-def test_the_response_ends_early_and_the_registry_sends_the_rest_if_the_holder_breaks_off(
-    lab: Lab, tmp_path: Path
-) -> None:
-    # The test itself requests a layer of the image `raw`, and containerd pulls the image `pulled`.
+def test_the_registry_completes_a_pull_if_the_holder_breaks_off(lab: Lab, tmp_path: Path) -> None:
+    """The mirror has already promised the whole layer, so gunicorn must close the connection to show the failure.
+
+    Two images suffer the same fault. The test requests a layer of `raw` itself, to see the response end early.
+    containerd pulls `pulled`, to show that a pull recovers.
+    """
     node, holder = lab.nodes.values()
     images = {name: share_new_image(lab, name, holder=holder, with_node=node) for name in ("raw", "pulled")}
     large_layers = {name: image.layers[1].digest for name, image in images.items()}
+    # The interception is a proxy in front of the holder's mirror. Each fault ends the responses whose path contains the
+    # layer's digest after `value` bytes. `token` is no credential, but a file by which a proxy claims the fault.
     end_after_half_a_mebibyte = [
         Fault("end", token=tmp_path / name, value=MEBIBYTE // 2, path=layer) for name, layer in large_layers.items()
     ]
@@ -117,6 +130,10 @@ def test_the_response_ends_early_and_the_registry_sends_the_rest_if_the_holder_b
     assert "Traceback" not in node.rykte.process.log.read_text()
 
 
+# The mirrors keep a list of each other, the members. Each worker is a member with a name of its own. A worker that ends
+# must say so, which gives it the state `left`.
+
+
 def test_each_worker_joins_as_a_new_member_and_leaves_at_a_reload_or_stop(lab: Lab) -> None:
     node, observer = lab.nodes.values()
     gunicorn = node.rykte.process
@@ -126,7 +143,8 @@ def test_each_worker_joins_as_a_new_member_and_leaves_at_a_reload_or_stop(lab: L
         members = observer.rykte.api("members")["members"]
         return {member["name"] for member in members if member["node"] == node.name and member["state"] == state}
 
-    # SIGHUP makes gunicorn replace its worker.
+    # SIGHUP makes gunicorn replace its worker. The list can also have workers of earlier tests, so the wait only needs
+    # `old` to be among those that have left.
     old = workers_that_are("alive")
     os.kill(gunicorn.pid, signal.SIGHUP)
     wait_until(f"{old} has left", lambda: workers_that_are("left"), satisfies=old.intersection, timeout_s=20)
@@ -134,6 +152,7 @@ def test_each_worker_joins_as_a_new_member_and_leaves_at_a_reload_or_stop(lab: L
     wait_until("the new worker is ready", node.rykte.is_ready, timeout_s=20)
     assert_new_image_comes_from_peer(lab, "reloaded", holder=node, puller=observer)
 
+    # SIGTERM ends the new worker, and gunicorn with it.
     gunicorn.terminate()
     wait_until(f"{new} has left", lambda: workers_that_are("left"), satisfies=new.intersection, timeout_s=20)
     wait_until("gunicorn has ended", lambda: not gunicorn.is_running(), timeout_s=40)
@@ -141,7 +160,10 @@ def test_each_worker_joins_as_a_new_member_and_leaves_at_a_reload_or_stop(lab: L
 
 
 def test_no_stranger_can_block_a_reload(lab: Lab) -> None:
-    """The worker has no abstract socket and no lock on a file, which any local user could take during a reload."""
+    """Any local user could take an abstract socket or a file lock during a reload, and so block the new worker.
+
+    The test needs no reload: it looks in /proc to see that the running worker holds no such thing.
+    """
     master_pid = lab.nodes["n1"].rykte.process.pid
     (worker_pid,) = Path(f"/proc/{master_pid}/task/{master_pid}/children").read_text().split()
 
@@ -151,6 +173,9 @@ def test_no_stranger_can_block_a_reload(lab: Lab) -> None:
     assert [line for line in unix_sockets if " @" in line] == []  # an abstract socket's name starts with @
     # The column of the pid varies, since the line of a waiting process has an arrow before the lock's type.
     assert [line for line in file_locks if worker_pid in line.split()[3:6]] == []
+
+
+# A wrong way to start the mirror gives an error that says what to change. These tests need no containerd.
 
 
 @pytest.mark.parametrize(
@@ -170,7 +195,7 @@ def test_gunicorn_ends_with_the_reason_if_a_setting_is_unusable(
     flags: tuple[str, ...], variables: dict[str, str], reason: str, tmp_path: Path
 ) -> None:
     """After an ordinary error of its worker, gunicorn would start new workers forever."""
-    host = fresh_host()
+    host = fresh_host()  # an unused loopback address
     working_variables = {
         "RYKTE_STORE": "layout",
         "RYKTE_LAYOUT_PATH": str(tmp_path),

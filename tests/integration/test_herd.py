@@ -1,8 +1,13 @@
-"""Nodes that pull the same new image at the same time, a *herd*, share one download from the registry.
+"""Nodes that pull the same new image at the same time share one download from the registry.
 
-One node, the *root*, downloads from the registry. The others wait for it, and copy each layer while its file is still
-*growing*. These tests show that all pulls get the right bytes, also if the root misbehaves. They count no saved bytes,
-because any node may stop waiting on a busy machine: the simulation and `make bench NAME=herd` measure the savings.
+In a rollout, many nodes need an image that no node has yet. Such a group is a *herd*. Their mirrors let one node, the
+*root*, download from the registry. The others wait, and copy each layer from the root while its file is still
+*growing*. So they depend on a download that containerd has not verified yet, and that may never finish.
+
+The tests use three nodes with real containerds. They make a node the root by starting its pull first, and slow the
+registry down so that the other pulls can join. They show that all pulls get the right bytes, also if the root
+misbehaves. They count no saved bytes, because any node may stop waiting on a busy machine: the simulation and `make
+bench NAME=herd` measure the savings.
 """
 
 from collections.abc import Iterator
@@ -23,11 +28,15 @@ from tests.integration.partial_downloads import wait_for_partial_download
 LAYER_SIZES = (8 * MEBIBYTE, 8 * MEBIBYTE, 5 * MEBIBYTE, 100)
 REGISTRY_MEGABIT_PER_S = 100
 PULL_TIMEOUT_S = 240
+PAGE_BYTES = 4096
 
 
 @pytest.fixture
 def lab(shared_lab: Lab) -> Iterator[Lab]:
-    """Three nodes, and a registry with a limited link. The mirrors are new, so they know no earlier speed."""
+    """Three running nodes, and a registry that sends 100 Mbit/s.
+
+    The mirrors are restarted, so that they remember no speed that they have measured in an earlier test.
+    """
     shared_lab.repair_and_start()
     for node in shared_lab.nodes.values():
         node.rykte.stop()
@@ -53,6 +62,7 @@ def start_pull(node: Node, repository: str) -> Call:
 
 
 def wait_until_pull_has_begun(node: Node, image: Image, *, timeout_s: float = 20) -> None:
+    """Wait until the node has the image's config, which is small and so arrives long before the layers."""
     wait_until(f"{node.name} has the image's config", lambda: node.has_file(image.config.digest), timeout_s=timeout_s)
 
 
@@ -63,6 +73,9 @@ def assert_pulls_succeed(pulls: list[Call]) -> None:
 
 def has_a_growing_layer_been_copied(lab: Lab) -> bool:
     return any(node.rykte.read_metric("rykte_sent_bytes_total", source="growing") > 0 for node in lab.nodes.values())
+
+
+# Each pull that joins a herd succeeds, and no node waits for a layer that will never come.
 
 
 def test_nodes_copy_growing_layers_also_if_they_pull_two_images_at_once(lab: Lab) -> None:
@@ -81,6 +94,7 @@ def test_the_downloading_node_skips_a_layer(lab: Lab) -> None:
     root, other, _ = lab.nodes.values()
     image = push_new_image(lab, "herd/skipped", 100, 40 * MEBIBYTE)
     base_layer, large_layer = image.layers
+    # The root has unpacked the base layer and deleted its file. So it neither has that file nor will download it.
     unpack_and_discard(lab, root, Image((base_layer,)))
     limit_registry(lab, megabit_per_s=5)  # the large layer would take more than a minute
 
@@ -95,6 +109,7 @@ def test_the_downloading_node_skips_a_layer(lab: Lab) -> None:
 
 
 def test_downloads_are_shared_if_the_network_changes_the_source_addresses(lab: Lab) -> None:
+    """Some networks masquerade, so that a mirror's messages arrive from another address than its own."""
     nodes = lab.nodes.values()
     image = Image.of("herd/masqueraded", *LAYER_SIZES)
     with ExitStack() as cleanup:
@@ -127,9 +142,14 @@ def test_a_pull_into_another_containerd_namespace_joins_no_herd(lab: Lab) -> Non
     )
     node.containerd.ctr("image", "remove", "--sync", full_name, containerd_namespace="x")
 
-    # On a busy machine, a few requests join all the same: they arrive before the mirror has seen containerd's files.
+    # The metric counts the requests that have waited in a herd, which without the rule would be one for each layer. On
+    # a busy machine, a few requests join all the same: they arrive before the mirror has seen containerd's files.
     joined_requests = node.rykte.read_metric("rykte_herd_wait_seconds_count")
     assert joined_requests < layer_count
+
+
+# A root that has wrong bytes must not pass them on. containerd would reject such a layer and fail the pull, so
+# successful pulls on the other nodes prove that they have not used those bytes.
 
 
 def test_nobody_copies_a_download_that_was_resumed_after_a_power_cut(lab: Lab) -> None:
@@ -146,7 +166,7 @@ def test_nobody_copies_a_download_that_was_resumed_after_a_power_cut(lab: Lab) -
     interrupted_pull.outcome()
     with partial_file.open("r+b") as file:
         file.seek(MEBIBYTE)
-        file.write(bytes(4096))
+        file.write(bytes(PAGE_BYTES))
 
     # The root resumes its download, and then the other nodes begin.
     lab.start_containerds()
@@ -178,7 +198,7 @@ def test_nobody_copies_from_a_root_whose_last_download_had_wrong_bytes(lab: Lab)
     # Only the root gets wrong bytes from the registry.
     with lab.upstream.flipping_a_byte(root.namespace, offset=flipped_offset, path="/blobs/"):
         first_attempt = root.try_pull("herd/wrong:v1", timeout_s=PULL_TIMEOUT_S)
-        assert "unexpected commit digest" in first_attempt.message
+        assert "unexpected commit digest" in first_attempt.message  # containerd's words for wrong bytes
         wait_until(
             "the root's mirror warns that containerd did not store its download",
             root.rykte.process.log.read_bytes,
@@ -197,8 +217,15 @@ def test_nobody_copies_from_a_root_whose_last_download_had_wrong_bytes(lab: Lab)
     assert all(node.has_whole(image) for node in others)
 
 
+# If the root's download dies, the other nodes finish their pulls without it.
+
+
 def wait_until_status_shows(lab: Lab, *relations: str, timeout_s: float) -> None:
-    """Wait until each of these lists below `sharing` names a node, in the status of any mirror."""
+    """Wait until each of these lists below `sharing` names a node, in the status of any mirror.
+
+    `waits_for` and `awaited_by` are the two ends of a wait for a download. `parents` are the nodes from which a mirror
+    copies a growing layer, and `children` are those that copy from it.
+    """
 
     def nodes_by_relation() -> dict[str, set[str]]:
         statuses = [node.rykte.api("status")["sharing"] for node in lab.nodes.values()]

@@ -1,10 +1,12 @@
-"""A member of the cluster has the key, and tries to change images that another node pulls by digest.
+"""A hostile node of the cluster cannot change an image that another node pulls by digest.
 
-containerd checks most content against its digest, but trusts the media type and the size that it is told. And 1.x
-converts a manifest of Docker's old *schema 1* without that check. So the mirror must verify a peer's manifest itself.
+An attacker who has taken over one node has the cluster's key, so the other mirrors accept that node's responses. A
+digest should still protect a pull. But containerd trusts the media type and the size that it is told, and 1.x converts
+a manifest of Docker's old *schema 1* without checking its digest. The attacker could thus answer with a schema 1
+manifest that names a layer of their own. So the mirror must verify each manifest from another node itself.
 
-The node n1 really has all images, so its mirror advertises them. Then `hostile_member.py`, the *liar*, takes over its
-port, and n2 pulls.
+The node n1 really has all images, so its mirror tells n2 of them. Then `hostile_member.py`, the *liar*, takes over the
+port of that mirror. n2, the victim, pulls one image for each kind of lie. The registry is honest and stays reachable.
 """
 
 import base64
@@ -29,7 +31,7 @@ from tests.integration import hostile_member
 LIAR_PORT = 5999
 PLAN_FILE_NAME = "lies.json"
 #: The image that the liar wants the victim to run.
-FOREIGN_IMAGE = Image.of("foreign", 1000)
+FOREIGN_IMAGE = Image.of("foreign", 1000)  # one layer of 1000 bytes
 FOREIGN_LAYER = FOREIGN_IMAGE.layers[0]
 
 #: The liar's media type and body, for each pattern of a request's method and path. The first match counts.
@@ -65,7 +67,7 @@ def schema_1_manifest(layer_digest: str) -> bytes:
 
 
 def lies_about(images: dict[str, Image]) -> Responses:
-    """Return the liar's responses for the manifests of these images, whose names say what is wrong."""
+    """Return the liar's responses: a different lie for the manifest of each image, and the attacker's layer."""
     forged = schema_1_manifest(FOREIGN_LAYER.digest)
     overlong = forged.ljust(9_000_000)  # containerd 1.x stops reading after 8 MB
     return {
@@ -75,10 +77,14 @@ def lies_about(images: dict[str, Image]) -> Responses:
         images["schema-1"].digest: (DOCKER_SCHEMA1, overlong),
         f"HEAD .*{images['text'].digest}": ("text/plain", forged),
         images["text"].digest: ("text/plain", overlong),
+        # The forged manifest without padding.
         images["short"].digest: (DOCKER_SCHEMA1, forged),
+        # A valid manifest, but of the attacker's image.
         images["other-manifest"].digest: (OCI_MANIFEST, FOREIGN_IMAGE.manifest.content),
+        # The right manifest, once declared as an index, and once with one more byte.
         images["wrong-type"].digest: (OCI_INDEX, images["wrong-type"].manifest.content),
         images["wrong-size"].digest: (OCI_MANIFEST, images["wrong-size"].manifest.content + b" "),
+        # No lie. This shows that the victim accepts responses of the liar at all.
         images["truth"].digest: (OCI_MANIFEST, images["truth"].manifest.content),
     }
 
@@ -125,7 +131,7 @@ def test_a_member_cannot_change_an_image_that_is_pulled_by_digest(shared_lab: La
         victim.pull(f"{name}@{image.digest}")
         assert not victim.has_file(FOREIGN_LAYER.digest), name
         assert victim.has_whole(image), name
-        wait_until_liar_was_asked_for(image, liar)
+        wait_until_liar_was_asked_for(image, liar)  # so the victim has really met this lie
 
     # The one true manifest did not come from the registry. So the victim trusts the liar as a member, and only its
     # verification has stopped the lies.

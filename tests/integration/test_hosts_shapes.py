@@ -1,8 +1,12 @@
-"""Rykte adds its entries to an operator's hosts.toml of any shape, and the file must keep its meaning.
+"""Rykte adds its mirror to an operator's hosts.toml of any shape, and the file must keep its meaning.
 
-The `Judge` lets a real containerd show that: after the mirror, it must ask the same hosts as before, in the same order
-and with the same options. Only then may it ask the *last entry*, which names the mirror a second time. tests/versions
-tries many more generated files.
+An operator's file may already name caches, certificates and capabilities, in any form that TOML allows. Rykte puts the
+mirror before all these hosts. Usually it names the mirror again at the very end, as the *last entry*, so that the
+mirror can explain a failed pull.
+
+Comparing texts would not show what containerd makes of a file, so `Judge.check` asks a real containerd. After the
+mirror, containerd must ask the same hosts as before, in the same order and with the same options, and only then the
+last entry. A `Case` is the operator's file. tests/versions tries many more generated files.
 """
 
 from collections.abc import Iterator

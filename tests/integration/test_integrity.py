@@ -1,11 +1,14 @@
 """A layer on one node's disk is damaged, and other nodes pull it with real containerds. No pull gets wrong bytes.
 
-The node n1, the *holder*, has the layer. Its mirror hashes a layer when it first serves it, unless it *trusts* the
-layer: it has seen containerd download and verify it, and the file has not changed since. A mirror that finds wrong
-bytes reports the layer as damaged, and no longer advertises it.
+containerd verifies a layer only when it downloads it. If the file changes later, the node's mirror would pass wrong
+bytes to the other nodes, its *peers*, and their pulls would fail again and again. So a mirror hashes a layer when it
+first serves it. If the hash is wrong, it reports the layer as damaged, and stops telling its peers that it has the
+layer. To save work, it skips the hash for a *trusted* layer: it has seen containerd download and verify the file, and
+the file has not changed since.
 
-The tests damage the end of the layer, which a holder sends only after its check. Earlier wrong bytes would reach the
-client if the check is slow, and the pull would fail.
+There are three nodes and a working registry. n1, the *holder*, has an image with a layer of 12 MiB. The tests damage
+the end of that layer, which a holder sends only after its check. Earlier wrong bytes would reach the client if the
+check is slow, and the pull would fail.
 """
 
 import mmap
@@ -84,6 +87,7 @@ def hold_new_trusted_image(lab: Lab, seed: str) -> HeldImage:
         held = hold_new_image(lab, f"{seed}-{next(attempts)}")
         answer = holder.rykte.registry("GET", held.layer_url_path)
         assert answer.body == b"".join(held.layer.chunks())
+        # The small blobs of the image may be hashed too, so only a growth by the layer's size means that the layer was.
         is_trusted = hashed_bytes(holder) - hashed_before < held.layer.size
         return held if is_trusted else None
 
@@ -103,6 +107,7 @@ def count_damaged_blobs(node: Node) -> int:
 
 
 def assert_pull_works_and_holder_notices_damage(held: HeldImage, *, holder: Node, puller: Node) -> None:
+    """Pull the damaged image. The pull works, because containerd can turn to the registry."""
     puller.pull(held.tag)
     assert puller.has_whole(held.image)
     puller.remove(held.tag)  # so that the holder stays the only node with the image
@@ -120,18 +125,20 @@ def test_a_trusted_layer_is_served_to_a_peer_without_being_hashed(lab: Lab) -> N
     assert hashed_bytes(holder) - hashed_before < held.layer.size
 
 
-def test_a_changed_layer_is_reported_and_withdrawn_until_it_is_repaired(lab: Lab) -> None:
+def test_a_changed_layer_is_withdrawn_until_its_file_is_repaired(lab: Lab) -> None:
     holder, first_peer, second_peer = lab.nodes.values()
     peers = [first_peer, second_peer]
     held = hold_new_trusted_image(lab, "wrong-layer")
     right_end = held.layer_file.read_bytes()[-len(WRONG_END) :]
 
+    # The write changes the file's times, which ends the trust. So the holder hashes the layer at the next request.
     overwrite_end(held.layer_file, WRONG_END)
     assert_pull_works_and_holder_notices_damage(held, holder=holder, puller=first_peer)
     assert holder.rykte.read_metric("rykte_verification_failures_total", source="local") == 1
     assert "content is damaged" in holder.rykte.process.tail(1000)
     wait_until_forgotten(held.layer.digest, holder=holder, at=peers, timeout_s=90)
 
+    # After the repair, the holder offers the layer again, and can serve it while the registry is stopped.
     overwrite_end(held.layer_file, right_end)
     wait_until_known(held.layer.digest, holder=holder, at=peers, timeout_s=90)
     assert count_damaged_blobs(holder) == 0
@@ -148,7 +155,11 @@ def serve_layer_and_flip_its_last_byte_without_a_trace(holder: Node, held: HeldI
         view[-1] ^= 0xFF
 
 
-def test_the_first_failed_pull_makes_the_holder_find_damage_that_left_no_trace(lab: Lab) -> None:
+def test_a_failed_pull_makes_the_holder_find_silent_damage(lab: Lab) -> None:
+    """A disk can corrupt a file without changing its size or times, so the holder has no reason to hash it again.
+
+    One pull may then fail. That failure must make the holder check the layer, so that the next node's pull works.
+    """
     holder, first_peer, second_peer = lab.nodes.values()
     held = hold_new_image(lab, "rotten")
     damaged_before = count_damaged_blobs(holder)
@@ -157,7 +168,7 @@ def test_the_first_failed_pull_makes_the_holder_find_damage_that_left_no_trace(l
     def pull_meets_the_damage() -> bool:
         outcome = first_peer.try_pull(held.tag)
         if not outcome.ok:
-            assert "unexpected commit digest" in outcome.message
+            assert "unexpected commit digest" in outcome.message  # containerd's words for wrong bytes
             return True
 
         # A pull can work for two reasons. The holder may have checked the layer, because the kernel has saved the page
@@ -194,7 +205,7 @@ def test_damage_from_before_the_mirrors_start_is_noticed_at_the_first_request(la
 
 
 @pytest.mark.parametrize("added_bytes", [-1, 1], ids=["shorter", "longer"])
-def test_a_layer_of_the_wrong_size_is_reported_and_neither_served_nor_advertised(lab: Lab, added_bytes: int) -> None:
+def test_a_layer_of_the_wrong_size_is_withdrawn(lab: Lab, added_bytes: int) -> None:
     holder, peer, _ = lab.nodes.values()
     held = hold_new_image(lab, f"size{added_bytes}")
 
