@@ -244,9 +244,7 @@ def joined_with_only_the_gossip_key(stranger: Machine, cluster: Cluster) -> Iter
     ("name", "has_own_key"),
     [pytest.param("stranger-0", False, id="no key"), pytest.param("stranger-1", True, id="another key")],
 )
-def test_a_member_with_only_the_gossip_key_neither_serves_nor_learns_anything(
-    cluster: Cluster, name: str, has_own_key: bool
-) -> None:
+def test_the_gossip_key_alone_gives_no_access_to_images(cluster: Cluster, name: str, has_own_key: bool) -> None:
     """Serf agents tell the gossip key to every member. The stranger has another image under our tag, and a new tag."""
     images = {IMAGE_NAME: STRANGERS_IMAGE, f"registry.example/{name}:1": STRANGERS_IMAGE}
     path_of_new_tag = f"/v2/{name}/manifests/1?ns=registry.example"

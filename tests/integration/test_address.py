@@ -1,7 +1,10 @@
 """The address of a host changes while its mirror runs, for example with a new DHCP lease.
 
-`rykte serve` is a master process with a worker. When the worker's address is gone and the host has another, the master
-starts a new worker, which joins the cluster with the new address.
+The mirrors of a cluster keep a list of each other, the *members*, with the address at which each can be reached. An
+outdated address would cut the node off. `rykte serve` is a master process with a worker. When the worker's address is
+gone and the host has another, the master starts a new worker, which joins the cluster with the new address.
+
+The hosts are network namespaces with real mirrors and no containerd. `moving` changes its address, and `fixed` watches.
 """
 
 import json
@@ -86,7 +89,7 @@ def test_other_nodes_see_only_the_new_address(switch: Switch, tmp_path: Path) ->
     assert f"has lost the address {OLD_ADDRESS}" in moving.mirror.tail()
 
 
-def test_a_node_that_gets_its_address_back_rejoins_without_a_restart(switch: Switch, tmp_path: Path) -> None:
+def test_a_node_whose_address_returns_rejoins_without_a_restart(switch: Switch, tmp_path: Path) -> None:
     fixed = RunningHost(switch, "fixed", FIXED_ADDRESS, tmp_path)
     moving = RunningHost(switch, "moving", OLD_ADDRESS, tmp_path)
     both = {"fixed": FIXED_ADDRESS, "moving": OLD_ADDRESS}
@@ -98,11 +101,13 @@ def test_a_node_that_gets_its_address_back_rejoins_without_a_restart(switch: Swi
     moving.add_address(OLD_ADDRESS)
 
     fixed.wait_for_members(both, timeout_s=90)
+    # Each worker logs "serving on" once, when it starts.
     started_workers = moving.mirror.log.read_text().count("serving on")
     assert started_workers == 1
 
 
-def test_a_mirror_ends_and_names_the_option_if_advertise_addr_is_outdated(switch: Switch, tmp_path: Path) -> None:
+def test_a_mirror_ends_if_its_advertise_addr_is_gone(switch: Switch, tmp_path: Path) -> None:
+    """The operator has fixed the address by an option, so the mirror may not choose another. It names the option."""
     moving = RunningHost(switch, "moving", OLD_ADDRESS, tmp_path, "--advertise-addr", OLD_ADDRESS)
     moving.wait_for_members({"moving": OLD_ADDRESS}, timeout_s=30)
 

@@ -1,7 +1,10 @@
 """A cluster without any registry: images that are imported on one node reach all nodes, and errors say what to import.
 
-Operators import archives on the nodes `first` and `second`. The node `empty` gets images only by pulls. If two nodes
-have different images under one tag, no registry can decide, so the mirrors choose by platform and by the build's date.
+Each node's containerd pulls from Rykte's mirror on that node, which gets the content from the other nodes. Operators
+import archives with `ctr` on the nodes `first` and `second`. The node `empty` gets images only by pulls. All nodes are
+linux/amd64, and have real containerds.
+
+A pull's `image_id` is the digest of the image's config, and so shows which build the node has got.
 """
 
 from collections.abc import Iterator
@@ -26,7 +29,7 @@ DEAD_CACHE = "127.0.0.2:5001"
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
     """Three nodes with the settings of the chart's `containerd.hosts.upstream: false`. The registry never starts."""
-    every_tag = "."
+    every_tag = "."  # a regular expression; the mirrors resolve immutable tags without a registry
     with Lab(release, ("first", "second", "empty"), immutable_tags=every_tag) as lab:
         lab.start_containerds()
         mirrors = ("--mirror", f"http://127.0.0.1:{REGISTRY_PORT}", "--mirror", f"http://{DEAD_CACHE}")
@@ -55,6 +58,10 @@ def try_pull(node: Node, full_name: str) -> Outcome:
     return node.finish_pull(Call(node.containerd.socket, "PullImage", full_name, timeout_s=60))
 
 
+# If two nodes have different images under one tag, no registry can decide. So the mirrors prefer a build for the node's
+# platform, and then the build with the later date.
+
+
 def test_an_old_archive_does_not_replace_a_newer_build(shared_lab: Lab) -> None:
     """Even the node that has imported the old archive last gets the newer build at its next pull."""
     first, second, empty = shared_lab.nodes.values()
@@ -69,7 +76,7 @@ def test_an_old_archive_does_not_replace_a_newer_build(shared_lab: Lab) -> None:
         assert outcome.image_id == str(new_build.config.digest), node.name
 
 
-def test_a_build_for_the_nodes_platform_wins_against_a_later_build_for_another(shared_lab: Lab) -> None:
+def test_the_right_platform_wins_against_a_later_build_date(shared_lab: Lab) -> None:
     first, second, empty = shared_lab.nodes.values()
     name = f"{REGISTRY}/shop/agent:1"
     # This index spells amd64 as the kernel does.
@@ -84,7 +91,7 @@ def test_a_build_for_the_nodes_platform_wins_against_a_later_build_for_another(s
 
 
 def test_an_image_of_the_registry_localhost_reaches_other_nodes(shared_lab: Lab) -> None:
-    """podman names each build `localhost/…`."""
+    """podman names each build `localhost/…`, although such an image does not come from the node itself."""
     first, _, empty = shared_lab.nodes.values()
     image = make_image("podman")
     import_image(shared_lab, first, "localhost/app:1", image)
@@ -92,6 +99,9 @@ def test_an_image_of_the_registry_localhost_reaches_other_nodes(shared_lab: Lab)
     outcome = try_pull(empty, "localhost/app:1")
 
     assert outcome.image_id == str(image.config.digest)
+
+
+# If no node can deliver, the pod's error tells the operator what to import.
 
 
 def test_the_error_for_a_missing_tag_says_to_import_the_image(shared_lab: Lab) -> None:
@@ -112,7 +122,7 @@ def test_an_image_for_another_platform_is_refused(shared_lab: Lab) -> None:
     assert "no manifest for the platform linux/amd64; import it" in error
 
 
-def test_a_missing_layer_fails_the_pull_until_a_node_imports_the_image_again(shared_lab: Lab) -> None:
+def test_a_missing_layer_fails_the_pull_until_the_next_import(shared_lab: Lab) -> None:
     first, second, empty = shared_lab.nodes.values()
     name = f"{REGISTRY}/shop/holed:1"
     image = make_image("holed")

@@ -1,9 +1,11 @@
 """The script in docs/how-to/config-path.md sets `config_path` in each kind of file, or leaves the node as it is.
 
 containerd uses a mirror only if `config_path` in its config.toml names the directory of the hosts.toml files. The page
-gives operators a script that sets this path and restarts containerd. The tests run that script with a real containerd.
+gives operators a script that sets this path and restarts containerd. A mistake there could stop all pods of a node from
+starting, so the tests take the script from the page, and run it with a real containerd in a `Sandbox`.
 
-A *drop-in* is a further file that config.toml imports, and whose settings can override the path.
+A *drop-in* is a further file that config.toml imports, and whose settings can override the path. The script must then
+give up, and `rykte doctor`, the command that checks a node, must name the drop-in.
 """
 
 import os
@@ -134,6 +136,9 @@ def assert_script_fails_and_changes_no_file(sandbox: Sandbox, reason: str, *, re
     assert sandbox.read_files() == files_before
 
 
+# The script sets the path, and changes no other setting.
+
+
 def test_the_path_is_set_in_containerds_default_file(sandbox: Sandbox, release: Release) -> None:
     """That file has the table already, and other settings that are also called `config_path`."""
     sandbox.write_files({"config.toml": default_config(release)})
@@ -158,6 +163,9 @@ def test_the_path_is_set_in_a_handwritten_or_missing_file(sandbox: Sandbox, file
     assert_script_sets_the_path(sandbox)
 
 
+# If the path would have no effect, or the change is not safe, the script fails and leaves all files as they were.
+
+
 def test_a_drop_in_with_all_settings_stops_the_script_and_is_blamed(sandbox: Sandbox, release: Release) -> None:
     """Some tools save containerd's whole configuration as a drop-in, which then resets the path."""
     default_lines = default_config(release).splitlines(keepends=True)
@@ -170,9 +178,7 @@ def test_a_drop_in_with_all_settings_stops_the_script_and_is_blamed(sandbox: San
     assert sandbox.drop_in_blamed_by_doctor() == sandbox.etc / "conf.d/99-gpu.toml"
 
 
-def test_a_drop_in_with_a_runtime_must_repeat_the_path_only_for_containerd_1(
-    sandbox: Sandbox, release: Release
-) -> None:
+def test_only_containerd_1_needs_the_path_repeated_in_a_drop_in(sandbox: Sandbox, release: Release) -> None:
     """In containerd 1.x, any setting of the CRI plugin in a drop-in resets the path. Script and doctor agree."""
     drop_in = f'version = 2\n[{CRI}.containerd.runtimes.runc]\nruntime_type = "io.containerd.runc.v2"'
     sandbox.write_files({"config.toml": CONFIG_WITH_IMPORTS, "conf.d/a.toml": drop_in})

@@ -1,8 +1,12 @@
 """`ContainerdStore` with a real containerd: the suite that all stores pass, and what only containerd can show.
 
-The store mirrors what containerd has in one of its namespaces. It reads everything in a *listing*, and follows changes
-between two listings. It tells a *watcher* of each blob and each name that comes or goes. Each test gets a new
-containerd, and `put_…` writes into containerd as a pull or an import would.
+A node serves its images to other nodes straight from containerd's files. The *store* is the class that knows what
+containerd has in one of its namespaces. It reads everything in a *listing*, and between two listings it follows
+containerd's events and watches its directory. It tells a *watcher* of each blob and each image name that comes or goes.
+In the product, that is how other nodes learn what they can get here.
+
+Each test gets a new containerd. The methods `put_…` write into it as a pull or an import would, and `watcher.wait`
+waits until the watcher's view meets a condition. `NAME` is the repository `registry.test:5000/team/app`.
 """
 
 import shutil
@@ -115,9 +119,13 @@ def read_small_blob(store: ContainerdStore, digest: Digest) -> bytes:
     return content
 
 
+# The store follows containerd from an empty start, and across restarts of either side.
+
+
 def test_the_first_blob_is_noticed_although_its_directory_is_new(
     harness: ContainerdHarness, watcher: RecordingWatcher
 ) -> None:
+    """containerd creates the directory for blobs only with the first blob, so the store can't watch it earlier."""
     start_and_wait_for_listing(harness.store, watcher)
     wait_for_both_initial_listings(harness.metrics)
 
@@ -152,7 +160,7 @@ def test_content_is_served_while_containerd_restarts(harness: ContainerdHarness,
     watcher.wait(lambda: watcher.tags().get(f"{NAME}:after") == new_image.digest)
 
 
-def test_a_name_that_was_deleted_while_the_store_was_disconnected_disappears(
+def test_a_name_deleted_while_the_store_was_stopped_disappears(
     harness: ContainerdHarness, watcher: RecordingWatcher
 ) -> None:
     image = build_image([b"layer"])
@@ -191,6 +199,9 @@ def test_a_missing_socket_is_reported_until_containerd_starts(
         containerd.close()
 
 
+# The store has exactly the content of its namespace, and knows from which repositories each blob is.
+
+
 def test_a_removed_image_disappears_with_its_blobs(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
     removed = build_image([b"to be removed"])
     kept = build_image([b"kept"])
@@ -220,9 +231,11 @@ def test_imported_content_belongs_to_the_repository_in_the_images_name(
         assert harness.store.inventory.repositories(digest) == {("registry.test:5000", "team/app")}
 
 
-def test_pulled_content_belongs_to_the_repositories_in_its_label_before_an_image_refers_to_it(
+def test_a_pulled_blob_belongs_to_the_repositories_in_its_label(
     harness: ContainerdHarness, watcher: RecordingWatcher
 ) -> None:
+    """During a pull, no image refers to a blob yet. Only containerd's label says where the blob is from."""
+    # The first label names the registry and two repositories. The second protects the blob from garbage collection.
     labels = {"containerd.io/distribution.source.registry.test": "team/app,team/other", "containerd.io/gc.root": "test"}
     large_content = b"labelled" * 200_000  # the labels of a small download would only come with the next listing
     start_and_wait_for_listing(harness.store, watcher)
@@ -254,10 +267,10 @@ def test_names_that_are_image_ids_are_ignored_without_a_warning(
     harness.put_name(f"{NAME}:2", image.target)
     watcher.wait(lambda: f"{NAME}:2" in watcher.tags())
     assert watcher.tags().keys() == {f"{NAME}:1", f"{NAME}:2"}
-    assert harness.skipped() == 0
+    assert harness.skipped() == 0  # the store warns of each name that it counts as skipped
 
 
-def test_content_of_another_namespace_is_served_only_if_ours_has_it_too(
+def test_content_that_only_another_namespace_has_is_not_served(
     harness: ContainerdHarness, watcher: RecordingWatcher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # All namespaces share the files. The store must tell them apart without a listing, so this timeout must not expire.
@@ -293,7 +306,7 @@ def test_a_truncated_file_is_not_served_and_is_withdrawn(harness: ContainerdHarn
     assert layer not in harness.store.contents
 
 
-def test_a_running_download_is_found_by_its_digest_but_only_in_our_namespace(
+def test_a_running_download_is_found_only_in_our_namespace(
     harness: ContainerdHarness, watcher: RecordingWatcher
 ) -> None:
     harness.put_blob(b"so that the content root is there")
@@ -302,6 +315,7 @@ def test_a_running_download_is_found_by_its_digest_but_only_in_our_namespace(
     foreign = Digest.of(b"wanted elsewhere")
     received = b"x" * 400
 
+    # containerd calls a running download an ingest. Both have received 400 of their 1000 bytes.
     harness.containerd.begin_ingest(NAMESPACE, f"layer-{ours}", total=1000, content=received)
     harness.containerd.begin_ingest("other", f"layer-{foreign}", total=1000, content=received)
 
@@ -314,10 +328,14 @@ def test_a_running_download_is_found_by_its_digest_but_only_in_our_namespace(
     assert harness.store.ingest(foreign) is None
 
 
+# The store keeps serving if it can use only containerd's API, or only containerd's files.
+
+
 @pytest.mark.parametrize("directory_name", ["missing/content", "empty", "outdated copy"])
-def test_content_is_read_through_the_api_if_the_content_directory_is_wrong(
+def test_content_is_read_through_the_api_if_the_directory_is_wrong(
     directory_name: str, containerd: LocalContainerd, tmp_path: Path, watcher: RecordingWatcher
 ) -> None:
+    # Prepare the wrong directories. The outdated copy looks right, but lacks the image that is added below.
     (tmp_path / "empty").mkdir()
     containerd.put_image(NAMESPACE, f"{NAME}:1", build_image([b"before its root was moved"]))
     shutil.copytree(containerd.content, tmp_path / "outdated copy")
@@ -373,6 +391,9 @@ def test_the_store_serves_and_can_be_stopped_while_containerd_hangs(
         harness.containerd.thaw()
 
 
+# No new blob is missed, and the metrics show the store's work.
+
+
 def test_each_of_many_new_blobs_is_noticed(
     harness: ContainerdHarness, watcher: RecordingWatcher, release: Release
 ) -> None:
@@ -393,6 +414,7 @@ def test_each_of_many_new_blobs_is_noticed(
 
 
 def test_the_metrics_count_listings_and_skipped_images(harness: ContainerdHarness, watcher: RecordingWatcher) -> None:
+    # The store can't use this image, and so skips it.
     harness.put_name("localhost/no-tag", Descriptor(Digest.of(b"x"), 1, "text/plain"))
 
     start_and_wait_for_listing(harness.store, watcher)

@@ -1,4 +1,8 @@
-"""A real Prometheus scrapes the lab's mirrors, and evaluates the chart's dashboard and alerts.
+"""The chart's Grafana dashboard and its alerts show the truth about real pulls.
+
+A query with a misspelt metric or label is valid, and just shows nothing. So a real Prometheus scrapes the mirrors of
+three nodes, the nodes pull an image, and the tests evaluate each query. The registry's own log says how many bytes came
+from there. All other bytes must have come from *peers*, which are the mirrors of the other nodes.
 
 A query of the dashboard is named by its panel's title and its letter in that panel, such as `Pulls A`.
 """
@@ -72,7 +76,8 @@ class Prometheus:
 
     def panel_total(self, query_name: str) -> float:
         """Return the sum of a dashboard's query over all its series."""
-        # Prometheus extrapolates `rate` and `increase`, so replace both by the exact growth of the counter.
+        # Prometheus extrapolates `rate` and `increase`, so replace both by the exact growth of the counter:
+        # `rate(x[1h])` becomes `(x - min_over_time(x[1h]))`.
         exact = re.sub(r"(?:rate|increase)\(([^()]+)\[1h]\)", r"(\1 - min_over_time(\1[1h]))", QUERIES[query_name])
         return sum(self.values(exact))
 
@@ -128,6 +133,7 @@ def expected_totals(registry_downloads: list[Request]) -> dict[str, object]:
     pulled_blobs = NODE_COUNT * len(IMAGE.digests)
     registry_bytes = sum(download.sent_bytes for download in registry_downloads)
     peer_bytes = pulled_bytes - registry_bytes
+    # The tolerances leave room for the manifest, the config and the small layer, which `pulled_bytes` omits.
     about_registry_bytes = pytest.approx(registry_bytes, abs=MEBIBYTE / 2)
     about_peer_bytes = pytest.approx(peer_bytes, abs=MEBIBYTE / 2)
 
@@ -138,7 +144,8 @@ def expected_totals(registry_downloads: list[Request]) -> dict[str, object]:
     totals |= dict.fromkeys(["From peers A", "Pulled bytes A", "Nodes by name C", "Bytes sent A"], about_peer_bytes)
     totals |= dict.fromkeys(["From registries A", "Pulled bytes B", "Nodes by name D"], about_registry_bytes)
     totals |= dict.fromkeys(["Mirrors A", "Nodes by name A", "Pulls A", "Members A", "Members B"], NODE_COUNT)
-    totals |= dict.fromkeys(["Filters A", "Filters B"], NODE_COUNT - 1)  # a mirror has a filter of each other node
+    # A filter is a compact list of a node's content. Each mirror has that of each other node.
+    totals |= dict.fromkeys(["Filters A", "Filters B"], NODE_COUNT - 1)
     # Nothing has gone wrong, no upload is running, and the nodes have no zones.
     totals |= dict.fromkeys(["Mirrors down A", "Registries down A", "Registry outages A", "Registry outages B"], 0)
     totals |= dict.fromkeys(["Pulls B", "Unused mirrors A", "Gossip refused A", "Uploads A", "Across zones A"], 0)
@@ -233,7 +240,7 @@ def test_every_panel_has_data_and_every_alert_can_be_evaluated(shared_lab: Lab, 
     assert [alert for alert in prometheus.alerts() if alert["state"] == "firing"] == []
 
 
-def test_a_mirror_without_hosts_toml_files_gets_alerts_and_is_shown(shared_lab: Lab, prometheus: Prometheus) -> None:
+def test_missing_hosts_toml_files_show_in_the_alerts_and_the_dashboard(shared_lab: Lab, prometheus: Prometheus) -> None:
     node = shared_lab.nodes["n2"]
     saved_files = {file: file.read_bytes() for file in node.containerd.certs_dir.glob("*/hosts.toml")}
     expected_alerts = {("RykteNotAsked", "mirror-not-asked"), ("RykteDoctorFinding", "hosts-missing")}
@@ -246,7 +253,7 @@ def test_a_mirror_without_hosts_toml_files_gets_alerts_and_is_shown(shared_lab: 
     try:
         for file in saved_files:
             file.unlink()
-        # A mirror runs the doctor's checks when it starts.
+        # At its start, a mirror runs the checks of `rykte doctor`, and exports each fault, or finding, as a metric.
         node.rykte.stop()
         node.rykte.start()
 

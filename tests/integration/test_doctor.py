@@ -1,11 +1,15 @@
 """`rykte doctor` with real containerds: each test causes a fault on a node, and the doctor must name it.
 
-Besides reading files and asking peers, the doctor makes a *test pull*: it lets containerd pull a made-up digest from
-the registry `rykte.invalid`, and sees whether the request arrives at the mirror. If not, it finds `mirror-not-asked`.
+If Rykte's mirror on a node is set up wrongly, containerd silently pulls from the registry, and nobody notices. The
+doctor is the command that looks for such faults. Its report has a *finding* for each, with a name such as
+`hosts-missing`, a description (`what`) and a `fix`. It reads files, and contacts the mirrors of other nodes, the
+*peers*. It also makes a *test pull*: it lets containerd pull a made-up digest from the registry `rykte.invalid`, and
+sees whether the request arrives at the mirror. If not, it finds `mirror-not-asked`, so that name accompanies many other
+faults.
 
 Most tests call `diagnose`, which lets the running mirror make the checks, because starting the command takes much
-longer. `wait_for_faults` passes only if the report has exactly the given faults. The tests share their nodes, so each
-undoes its fault.
+longer. `wait_for_faults` passes only if the report has exactly the given faults. The tests share their two nodes, so
+each undoes its fault.
 """
 
 import os
@@ -73,6 +77,7 @@ def peer(lab: Lab) -> Node:
 
 
 # -- the command ----------------------------------------------------------------
+# The command needs no more rights than the chart's pod has, and its exit code says whether the node is healthy.
 
 
 def run_doctor_command(node: Node, *options: str | Path, launcher: Sequence[str] = ()) -> Any:
@@ -112,12 +117,13 @@ def test_the_doctor_works_with_the_user_and_the_variables_of_the_charts_pod(node
     wait_for_faults(lambda: run_doctor_command(node, *WITHOUT_MIRROR, launcher=as_in_pod), "node-unreachable")
 
 
-def test_a_socket_that_neither_the_doctor_nor_a_mirror_can_use_is_reported_with_its_owner(node: Node) -> None:
+def test_a_socket_that_the_doctor_cannot_open_is_reported_with_its_owner(node: Node) -> None:
     socket = node.containerd.socket
     socket.chmod(0o600)
     os.chown(socket, POD_USER, 0)
     try:
         wait_until_healthy(node.rykte.diagnose)  # the mirror has root's capabilities, and can still open the socket
+        # Without capabilities, even root can't open another user's socket.
         exit_code, report = node.rykte.doctor(
             *WITHOUT_MIRROR, "--containerd-socket", socket, launcher=("setpriv", *DROP_CAPABILITIES)
         )
@@ -132,6 +138,7 @@ def test_a_socket_that_neither_the_doctor_nor_a_mirror_can_use_is_reported_with_
 
 
 # -- hosts.toml -----------------------------------------------------------------
+# A hosts.toml must name the mirror as its first host, with the token that the mirror demands from containerd.
 
 
 def hosts_files(node: Node) -> list[Path]:
@@ -194,20 +201,21 @@ def test_a_mirror_behind_another_host_is_reported_as_not_first(node: Node) -> No
     ("address", "has_server"),
     [pytest.param(REGISTRY, True, id="another server"), pytest.param(CLOSED_ADDRESS, False, id="a closed port")],
 )
-def test_the_doctor_says_whether_something_else_responds_in_the_mirrors_place(
+def test_the_doctor_tells_a_wrong_server_from_a_closed_port(
     lab: Lab, node: Node, address: str, has_server: bool
 ) -> None:
+    """The hosts.toml files name another address instead of the mirror's. The finding says if a server is there."""
     lab.start_upstream()
     right_text = (node.containerd.certs_dir / DOCTOR_REGISTRY / "hosts.toml").read_text()
 
-    def is_right(descriptions: list[str]) -> bool:
+    def describes_the_case(descriptions: list[str]) -> bool:
         return len(descriptions) == 1 and ("something else has responded" in descriptions[0]) == has_server
 
     with hosts_files_replaced(node, right_text.replace(f"127.0.0.1:{REGISTRY_PORT}", address)):
         wait_until(
             "the doctor says how the test pull has ended",
             lambda: descriptions_of(node.rykte.diagnose(), "mirror-not-asked"),
-            satisfies=is_right,
+            satisfies=describes_the_case,
             timeout_s=60,
         )
 
@@ -231,6 +239,7 @@ def test_a_used_registry_whose_hosts_toml_lacks_the_mirror_is_named(lab: Lab, no
 
 
 def test_a_missing_credential_is_found_also_beside_a_private_directory(node: Node) -> None:
+    """A directory that only its owner can read must not hide the real fault: hosts.toml lacks the token."""
     private_directory = node.containerd.certs_dir / "private.test"
     private_directory.mkdir(mode=0o700)
     try:
@@ -246,7 +255,7 @@ def test_a_missing_credential_is_found_also_beside_a_private_directory(node: Nod
 
 def test_each_invalid_hosts_toml_is_named(node: Node) -> None:
     """containerd ignores such a file without a message."""
-    with hosts_files_replaced(node, '[host."http://127.0.0.1:7950'):
+    with hosts_files_replaced(node, '[host."http://127.0.0.1:7950'):  # the quote and the bracket are never closed
         report = wait_for_faults(node.rykte.diagnose, "hosts-broken", "hosts-missing", "mirror-not-asked")
 
     named_files = [description.partition(": ")[0] for description in descriptions_of(report, "hosts-broken")]
@@ -258,9 +267,11 @@ def test_missing_hosts_toml_files_are_reported(node: Node) -> None:
         wait_for_faults(node.rykte.diagnose, "hosts-missing", "mirror-not-asked")
 
 
-def test_missing_files_for_registry_checks_are_reported_unless_containerd_needs_none(
-    node: Node, release: Release
-) -> None:
+def test_missing_files_for_registry_checks_are_a_fault_from_containerd_2_on(node: Node, release: Release) -> None:
+    """The mirror checks whether a registry is down by a request through containerd.
+
+    containerd 2 needs the hosts.toml files in `CHECKS_DIRECTORY` for that, and containerd 1.x does not.
+    """
     is_containerd_1 = release.config_version() == 2
     expected_faults = () if is_containerd_1 else ("outages-unnoticed",)
     directory = node.containerd.certs_dir / CHECKS_DIRECTORY
@@ -275,6 +286,7 @@ def test_missing_files_for_registry_checks_are_reported_unless_containerd_needs_
 
 
 # -- containerd -----------------------------------------------------------------
+# containerd must respond, and its `config_path` must name the directory of the hosts.toml files.
 
 
 def restart_containerd(lab: Lab, node: Node, config: str) -> None:
@@ -315,9 +327,7 @@ def test_a_missing_config_path_is_reported(lab: Lab, node: Node) -> None:
         )
 
 
-def test_a_list_in_config_path_is_reported_unless_containerd_can_read_it(
-    lab: Lab, node: Node, release: Release
-) -> None:
+def test_a_list_in_config_path_is_a_fault_from_containerd_2_on(lab: Lab, node: Node, release: Release) -> None:
     is_containerd_1 = release.config_version() == 2
     expected_faults = () if is_containerd_1 else ("config-path-list", "mirror-not-asked")
     certs = node.containerd.certs_dir
@@ -344,9 +354,10 @@ def test_a_hanging_containerd_is_reported_before_the_mirror_notices_it(node: Nod
 
 
 # -- peers ----------------------------------------------------------------------
+# A peer must be reachable by HTTP for downloads, and by UDP for the gossip by which mirrors track each other.
 
 
-def test_the_fix_names_the_mtu_if_only_small_responses_of_a_peer_arrive(node: Node, peer: Node) -> None:
+def test_the_mtu_is_blamed_if_only_small_responses_arrive(node: Node, peer: Node) -> None:
     node.namespace.drop_large_packets_from(peer.namespace.address)
     try:
         report = wait_for_faults(node.rykte.diagnose, "peer-downloads-lost")
@@ -365,11 +376,11 @@ def test_a_peer_whose_firewall_blocks_udp_is_named(node: Node, peer: Node) -> No
         peer.namespace.restore_connectivity()
 
     (finding,) = report["findings"]
-    assert finding["what"].startswith("n2, of 1")
+    assert finding["what"].startswith("n2, of 1")  # the peer's name, and how many peers were tried
     wait_until_healthy(node.rykte.diagnose)
 
 
-def test_a_peer_whose_mirror_was_killed_is_named_until_it_runs_again(lab: Lab, node: Node, peer: Node) -> None:
+def test_a_killed_peer_is_named_until_its_mirror_runs_again(lab: Lab, node: Node, peer: Node) -> None:
     peer.rykte.kill()
     (finding,) = wait_for_faults(node.rykte.diagnose, "peer-failed")["findings"]
     assert peer.name in finding["what"]
@@ -379,7 +390,7 @@ def test_a_peer_whose_mirror_was_killed_is_named_until_it_runs_again(lab: Lab, n
 
 
 def test_another_host_can_ask_a_node_for_its_faults(lab: Lab, node: Node, peer: Node) -> None:
-    """`helm test` does this."""
+    """`helm test` runs `rykte doctor --nodes`, which asks each node's mirror for its report."""
 
     def ask_from_peer() -> set[str]:
         address = f"{node.namespace.address}:{REGISTRY_PORT}"
@@ -396,6 +407,7 @@ def test_another_host_can_ask_a_node_for_its_faults(lab: Lab, node: Node, peer: 
 
 
 # -- the mirror's own process ---------------------------------------------------
+# The mirror also checks itself at its start, and finds faults in its own options and environment.
 
 
 def test_a_starting_mirror_reports_a_fault_in_its_metrics_status_and_log(node: Node) -> None:
@@ -428,11 +440,12 @@ def mirror_restarted(node: Node, *, options: Sequence[str] = (), launcher: Seque
 
 
 def test_a_namespace_that_containerd_does_not_have_is_reported(node: Node) -> None:
-    with mirror_restarted(node, options=("--containerd-namespace", "k8s-io")):
+    with mirror_restarted(node, options=("--containerd-namespace", "k8s-io")):  # a typo for k8s.io
         wait_for_faults(node.rykte.diagnose, "namespace-missing")
 
 
 def test_the_sysctl_is_named_if_no_inotify_instance_is_left(node: Node) -> None:
+    """The mirror watches containerd's content directory by inotify, and the kernel limits those instances."""
     # The limit is that of a new user namespace, so the machine's own limit stays as it is.
     script = 'echo 0 >/proc/sys/user/max_inotify_instances; exec "$@"'
 
@@ -443,7 +456,8 @@ def test_the_sysctl_is_named_if_no_inotify_instance_is_left(node: Node) -> None:
     assert "fs.inotify.max_user_instances" in finding["what"]
 
 
-def test_the_clock_is_blamed_if_peers_refuse_a_node_whose_clock_is_far_behind(node: Node) -> None:
+def test_a_clock_that_is_far_behind_is_reported(node: Node) -> None:
+    """Mirrors sign their requests with the time, so peers refuse a node whose clock is off by too much."""
     behind_s = CLOCK_TOLERANCE_S + 100
 
     with mirror_restarted(node, launcher=(str(PYTHON), "-P", clock_behind.__file__, str(behind_s))):

@@ -66,7 +66,7 @@ def assert_errors_name_their_causes(node: Node, pulls: list[FailingPull]) -> Non
         assert "maybe" not in error, (node.name, pull)
 
 
-def test_the_first_error_for_a_tag_names_the_same_cause_as_without_rykte(shared_lab: Lab) -> None:
+def test_the_first_error_for_a_tag_names_the_real_cause(shared_lab: Lab) -> None:
     holder, node, bare = shared_lab.nodes.values()
     with (
         ScriptedRegistry(shared_lab) as registry,

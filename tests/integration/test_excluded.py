@@ -55,7 +55,7 @@ def assert_serves_nothing_of(image: Image, lab: Lab, *, node: Node, asking_peer:
         assert answer.status == 404, path
 
 
-def test_an_excluded_registrys_content_is_never_served_advertised_or_searched_for(lab: Lab) -> None:
+def test_a_mirror_reveals_nothing_of_an_excluded_registrys_image(lab: Lab) -> None:
     # Only `node` has the filter. Its peer has the image, so any search of the node would go there.
     node, peer = lab.restart_only_mirrors(("n1", "n2"), options=("--registry-filter", r"^registry\.test[:/]"))
     peer.rykte.stop()

@@ -159,7 +159,7 @@ def test_each_worker_joins_as_a_new_member_and_leaves_at_a_reload_or_stop(lab: L
     assert "Traceback" not in gunicorn.log.read_text()
 
 
-def test_no_stranger_can_block_a_reload(lab: Lab) -> None:
+def test_the_worker_holds_no_abstract_socket_and_no_file_lock(lab: Lab) -> None:
     """Any local user could take an abstract socket or a file lock during a reload, and so block the new worker.
 
     The test needs no reload: it looks in /proc to see that the running worker holds no such thing.

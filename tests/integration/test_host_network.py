@@ -1,7 +1,11 @@
-"""A mirror with the chart's `hostNetwork`: where it listens, taken ports, and how it joins before the network works.
+"""A mirror in the host's network copes with shared ports, and with a cluster network that does not work yet.
 
-Such a mirror shares its ports with all programs of the node, and can start before the cluster's DNS is reachable. The
-tests have two hosts: `old` is the cluster so far and also its DNS server, and `new` is a node that joins.
+With the chart's `hostNetwork`, the pod of Rykte's mirror shares its ports with all programs of the node. It has three:
+the registry port for images, the metrics port, and the gossip port, by which the mirrors keep track of each other. The
+pod can also start before the cluster's DNS is reachable, although it needs DNS to find the other mirrors.
+
+The tests run real mirrors in two network namespaces, without containerd. `old` is the cluster so far and also its DNS
+server, and `new` is a node that joins. The mirrors look each other up under the name `peers`.
 """
 
 import json
@@ -121,7 +125,8 @@ def dns_server(namespace: Namespace) -> Iterator[None]:
         server.close()
 
 
-def test_a_new_mirror_says_why_it_cannot_join_and_joins_when_the_network_works(hosts: tuple[Host, Host]) -> None:
+def test_a_new_mirror_names_each_obstacle_until_the_join_succeeds(hosts: tuple[Host, Host]) -> None:
+    """Until the mirror has joined, its readiness probe names the step that fails."""
     old, new = hosts
     with dns_server(old.namespace):
         # The first mirror finds only itself in DNS, and so is ready at once.
@@ -135,7 +140,7 @@ def test_a_new_mirror_says_why_it_cannot_join_and_joins_when_the_network_works(h
 
         # DNS works again, but the gossip port is closed.
         old.namespace.redirect(GOSSIP_PORT, CLOSED_PORT)
-        run("ip", "netns", "exec", old.namespace.name, "iptables", "--flush", "INPUT")
+        run("ip", "netns", "exec", old.namespace.name, "iptables", "--flush", "INPUT")  # unblocks DNS
         new.wait_for_readiness_text(f"{OLD_ADDRESS}:{GOSSIP_PORT}")
 
         # Everything works. The mirror is ready as soon as it knows a member, and logs that a little later.
@@ -151,6 +156,7 @@ def listening_tcp_addresses(namespace: Namespace) -> set[str]:
 
 def test_the_mirror_listens_only_on_loopback_and_on_its_own_address(hosts: tuple[Host, Host]) -> None:
     _, host = hosts
+    # The node has a second address, which could face the internet. The mirror must not listen there.
     public_address = "10.77.0.102"
     run("ip", "-n", host.namespace.name, "address", "add", f"{public_address}/24", "dev", "eth0")
 
@@ -169,6 +175,7 @@ def test_the_mirror_listens_only_on_loopback_and_on_its_own_address(hosts: tuple
 
 
 def remote_doctors_findings(*, asking: Host, about: Host) -> set[str]:
+    """Run `rykte doctor` on one host to examine the other, and return the names of the faults that it finds."""
     nodes = f"--nodes={about.namespace.address}:{REGISTRY_PORT}"
     doctor = [sys.executable, "-m", "app", "doctor", "--json", nodes, f"--gossip-port={GOSSIP_PORT}"]
     output = subprocess.run(
@@ -185,9 +192,10 @@ def remote_doctors_findings(*, asking: Host, about: Host) -> set[str]:
         pytest.param("127.0.0.1", REGISTRY_PORT, "ports.registry", False, id="the registry port, only on loopback"),
     ],
 )
-def test_the_mirror_ends_and_names_the_charts_value_if_a_port_is_taken(
+def test_the_error_for_a_taken_port_names_the_charts_value(
     hosts: tuple[Host, Host], address: str, port: int, chart_value: str, is_found_by_doctor: bool
 ) -> None:
+    """A doctor on another host sees the other program too, unless that program listens only on loopback."""
     old, new = hosts
     with new.namespace.entered():
         other_program = socket.create_server((address, port))

@@ -1,7 +1,12 @@
 """A real containerd reads the hosts.toml files of `rykte mirror add`, and asks the hosts in the right order.
 
-Small servers play all hosts: the mirror, a second mirror, the operator's cache, and the registry. None has the image,
-so a pull goes through all hosts that containerd knows. `HostsFiles.add` is what `rykte mirror add` calls.
+That command puts Rykte's mirror into a registry's hosts.toml, so that containerd asks the mirror first. The file may
+already have entries of the operator, such as a cache, and these must keep working. The tests call `HostsFiles.add`,
+which does the command's work.
+
+Small servers play all hosts: `mirror`, a `second` mirror, the operator's `cache`, and the `registry`. None has the
+image, so a pull goes through all hosts that containerd knows. `hosts.asked_in_pull` makes such a pull and returns their
+names in order, for example `["mirror", "cache", "registry"]`.
 """
 
 import subprocess
@@ -113,7 +118,10 @@ def add_mirrors(hosts: EmptyHosts, *names: str, registry: str = "", **settings: 
     return [change.outcome for change in changes]
 
 
-def test_the_mirrors_are_asked_before_the_operators_hosts_until_they_are_removed(hosts: EmptyHosts) -> None:
+# The mirrors come first, and the operator's hosts keep their order.
+
+
+def test_added_mirrors_are_asked_before_the_operators_hosts(hosts: EmptyHosts) -> None:
     write_operators_file(hosts, f'server = "{hosts.url("registry")}"\n{cache_table(hosts)}')
     assert hosts.asked_in_pull(BY_DIGEST) == ["cache", "registry"]
 
@@ -125,7 +133,7 @@ def test_the_mirrors_are_asked_before_the_operators_hosts_until_they_are_removed
     assert hosts.asked_in_pull(BY_DIGEST) == ["cache", "registry"]
 
 
-def test_a_registry_without_a_file_gets_the_mirror_before_itself(hosts: EmptyHosts) -> None:
+def test_the_mirror_is_asked_first_if_there_was_no_file(hosts: EmptyHosts) -> None:
     add_mirrors(hosts, "mirror")
 
     assert hosts.asked_in_pull(BY_TAG) == ["mirror", "registry"]
@@ -165,6 +173,7 @@ def test_a_second_mirror_is_asked_below_its_path(
     ],
 )
 def test_a_file_that_rykte_refuses_to_change_is_ignored_by_containerd(hosts: EmptyHosts, mistake: str) -> None:
+    """Rykte leaves an invalid file as it is, which it reports as "kept". containerd must find the file invalid too."""
     write_operators_file(hosts, mistake + cache_table(hosts))
 
     outcomes = add_mirrors(hosts, "mirror")
@@ -183,6 +192,10 @@ def test_the_mirror_is_added_to_the_directory_with_underscores_if_that_exists(ho
     assert hosts.asked_in_pull(BY_TAG) == ["mirror", "registry"]
 
 
+# Options change who is asked. `--no-upstream` is for clusters that must never contact the registry. The directory
+# `_default` applies to each registry that has no directory of its own.
+
+
 def test_with_no_resolve_tags_only_the_registry_is_asked_for_tags(hosts: EmptyHosts) -> None:
     add_mirrors(hosts, "mirror", resolve_tags=False)
 
@@ -193,6 +206,7 @@ def test_with_no_resolve_tags_only_the_registry_is_asked_for_tags(hosts: EmptyHo
 def test_mirrors_at_an_ipv6_address_are_read_by_every_version(
     hosts: EmptyHosts, release: Release, mirrors: tuple[str, ...]
 ) -> None:
+    """The brackets of an IPv6 address end up in a TOML table's name, so Rykte is told which containerd reads it."""
     write_operators_file(hosts, cache_table(hosts))
     major_version = 1 if release.label.startswith("containerd-1") else 2
 
@@ -221,7 +235,10 @@ def test_with_no_upstream_a_registry_on_the_node_itself_is_still_asked(hosts: Em
     assert hosts.asked_in_pull(BY_TAG) == ["mirror", "registry"]
 
 
-def test_the_watcher_adds_the_mirror_to_a_new_directory_and_stops_at_once(hosts: EmptyHosts) -> None:
+# With `--watch`, the command keeps running, and adds the mirror to files that appear later.
+
+
+def test_the_watcher_adds_the_mirror_to_a_new_file(hosts: EmptyHosts) -> None:
     mirror_url = hosts.url("mirror")
     # Write the files beforehand, so that the watcher has nothing to change when it starts.
     HostsFiles(hosts.certs).add([Registry.parse("_default")], Mirrors((mirror_url,)), with_checks=True)

@@ -1,7 +1,11 @@
 """Rykte's own container image: what it contains, and how it runs in a real containerd with the chart's restrictions.
 
-The fixture `image` is the archive that `make image` builds. Some clusters have a webhook that injects a monitoring
-*agent* into each pod by `PYTHONPATH`. The image's Python must ignore such an agent.
+The image has only Python, the program `rykte` and their libraries, so a forgotten file shows only when it runs. The
+fixture `image` is the archive that `make image` builds. `rykte serve` runs the mirror from which a node pulls, and
+`rykte mirror add` writes the hosts.toml files that lead containerd there.
+
+Some clusters have a webhook that injects a monitoring *agent* into each pod by `PYTHONPATH`. The image's Python must
+ignore such an agent. The tests' agent ends each Python that loads it, so a process that works has ignored it.
 """
 
 import re
@@ -27,6 +31,8 @@ from lab.waiting import wait_until, wait_until_equal
 pytestmark = pytest.mark.timeout(900)  # for the first build on a busy machine
 
 PYTHON = f"python{PYTHON_VERSION}"
+#: A budget, so that a large new dependency is noticed.
+MAX_UNPACKED_BYTES = 120 * MEBIBYTE
 #: The capabilities that `ctr` gives by default.
 DEFAULT_CAPABILITIES = (
     "CHOWN DAC_OVERRIDE FSETID FOWNER MKNOD NET_RAW SETGID SETUID SETFCAP SETPCAP NET_BIND_SERVICE SYS_CHROOT KILL"
@@ -155,9 +161,10 @@ def certs(tmp_path: Path) -> Path:
     return directory
 
 
-def test_the_mirror_serves_logs_its_stacks_and_stops_cleanly_in_spite_of_an_agent(
-    node: Node, container: Container, tmp_path: Path
-) -> None:
+# The image's commands work with a read-only file system and without capabilities.
+
+
+def test_the_mirror_works_from_start_to_stop_despite_an_agent(node: Node, container: Container, tmp_path: Path) -> None:
     def status_of(port: int, path: str) -> int:
         return ask(node.namespace, port, "GET", path).status
 
@@ -165,9 +172,11 @@ def test_the_mirror_serves_logs_its_stacks_and_stops_cleanly_in_spite_of_an_agen
     wait_until_equal("the status of /readyz", lambda: status_of(METRICS_PORT, "/readyz"), 200, timeout_s=30)
     assert status_of(METRICS_PORT, "/livez") == 200
     assert status_of(REGISTRY_PORT, "/v2/") == 200
+    # The node's containerd has imported the image under test, so the mirror can serve that.
     own_image = "/v2/rykte/manifests/built?ns=registry.test"
     wait_until_equal("the status for its own image", lambda: status_of(REGISTRY_PORT, own_image), 200, timeout_s=30)
 
+    # The documented command makes the mirror log the stacks of everything that it is running.
     container.execute(*documented_command_that_logs_stacks())
     wait_until(
         "the log has the stack of _send_heartbeats, which always runs",
@@ -194,6 +203,7 @@ def test_root_needs_no_capability_to_write_and_remove_hosts_toml(node: Node, cer
 
 
 def test_the_child_processes_of_the_hosts_watcher_ignore_an_agent(node: Node, certs: Path, tmp_path: Path) -> None:
+    """With `--watch`, the command starts a new Python for each run, which must ignore the agent too."""
     arguments = ("--certs-dir=/certs", "--registry=docker.io", "--mirror=http://127.0.0.1:5000", "--watch")
     options = (*mount_option(certs, "/certs", mode="rw"), *options_that_inject_an_agent(tmp_path))
 
@@ -217,6 +227,9 @@ def test_each_extension_module_finds_its_libraries(node: Node, tmp_path: Path) -
     loaded_modules = int(container.run("python3", "-c", LOAD_ALL_EXTENSIONS))
 
     assert loaded_modules > 60  # so the program has looked in the right directories
+
+
+# The archive has what the program, its licences and scanners need, and little else.
 
 
 def test_files_belong_to_root_and_give_other_users_no_power(image: BuiltImage) -> None:
@@ -249,7 +262,7 @@ def test_the_image_has_no_needless_files(image: BuiltImage, pattern: str) -> Non
 
 
 def test_the_unpacked_image_is_small(image: BuiltImage) -> None:
-    assert sum(entry.size for entry in image.entries().values()) < 120 * MEBIBYTE
+    assert sum(entry.size for entry in image.entries().values()) < MAX_UNPACKED_BYTES
 
 
 def test_each_module_has_bytecode_that_stays_valid_if_file_times_change(image: BuiltImage) -> None:
@@ -287,6 +300,9 @@ def test_the_image_has_our_licence_and_that_of_each_debian_package(image: BuiltI
 def test_vulnerability_scanners_find_the_debian_packages_with_their_versions(image: BuiltImage) -> None:
     assert {"libc6", "libssl3t64", f"{PYTHON}-minimal"} <= debian_packages(image)
     assert f"\nVersion: {PYTHON_VERSION}.".encode() in image.content(f"var/lib/dpkg/status.d/{PYTHON}-minimal")
+
+
+# The build itself. `make image` does not use the Containerfile, so the two could drift apart.
 
 
 def test_the_containerfile_has_the_same_settings_as_the_built_image(image: BuiltImage) -> None:

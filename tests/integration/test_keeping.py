@@ -1,10 +1,13 @@
-"""Nodes whose containerd discards layers, as on EKS: the mirror keeps them with their images, while there is room.
+"""On a node whose containerd discards layers, as on EKS, the mirror keeps them while the disk has room.
 
-With `discard_unpacked_layers`, containerd deletes a layer's file as soon as it has unpacked the layer, so peers could
-get nothing from the node. The mirror *keeps* such a layer by a label on the image's manifest, which containerd's
-garbage collector follows. When the disk gets full, the mirror *drops* kept layers again.
+Each node's mirror serves the layers in containerd's content store to the other nodes, its *peers*. But with
+`discard_unpacked_layers`, containerd deletes a layer's file as soon as it has unpacked the layer, so peers would get
+nothing. The mirror therefore *keeps* the layer: it puts a label on the image's manifest, which containerd's garbage
+collector follows. When the disk gets full, the mirror *drops* kept layers again, by removing such labels.
 
-The tests share their nodes and compare exact totals, so each test removes its images.
+The nodes n1 and n2 have real containerds that discard layers, each on a disk of 100 MiB. A test's image has three
+layers by default. The mirror's status counts `kept_bytes`, `dropped_layers`, and `incomplete_images`, which lack a
+layer. The tests share their nodes and compare these totals exactly, so each test removes its images.
 """
 
 import re
@@ -31,6 +34,7 @@ from tests.integration.doctor_reports import wait_for_faults
 
 CONTAINERD_METRICS_PORT = 1338
 DISK_MIB = 100
+#: What `stored_parts` returns for an image whose layers are all gone.
 WITHOUT_LAYERS = {"manifest", "config"}
 
 
@@ -106,7 +110,7 @@ def wait_until_a_layer_is_kept(node: Node) -> None:
 
 
 def wait_for_findings(node: Node, expected: list[str]) -> None:
-    """Wait until the doctor has exactly these findings. Unlike `wait_for_faults`, ignore the topics that it skips."""
+    """Wait until `rykte doctor`, which checks a node, has exactly these findings. Ignore the topics that it skips."""
     wait_until_equal(
         "the doctor's findings",
         lambda: [finding["name"] for finding in node.rykte.diagnose()["findings"]],
@@ -118,6 +122,9 @@ def wait_for_findings(node: Node, expected: list[str]) -> None:
 def last_layer_delayed(lab: Lab, node: Node, image: Image) -> AbstractContextManager[None]:
     """Let the node's pull hang: the registry sends the last layer only after a minute."""
     return lab.upstream.delaying_responses(node.namespace, delay_s=60, path=image.layers[-1].digest)
+
+
+# A layer stays as long as an image needs it, and as long as the disk has room.
 
 
 def test_layers_are_kept_for_peers_until_their_image_is_removed(lab: Lab) -> None:
@@ -144,9 +151,10 @@ def test_layers_are_kept_for_peers_until_their_image_is_removed(lab: Lab) -> Non
     wait_for_findings(n1, [])
 
 
-def test_a_shared_layer_stays_for_an_image_whose_pull_did_not_download_it(lab: Lab) -> None:
+def test_a_shared_layer_stays_until_its_last_image_is_removed(lab: Lab) -> None:
     node = lab.nodes["n1"]
     first = push_new_image(lab, "first")
+    # The second image shares two layers with the first, so its own pull does not download them.
     second = Image((first.layers[0], first.layers[1], *Image.of("second", 1000).layers))
     lab.upstream.push(second, "second", "v1")
     pull_and_collect_garbage(node, "first")
@@ -177,7 +185,7 @@ def test_layers_that_another_namespace_has_downloaded_are_kept_too(lab: Lab) -> 
     node.remove("foreign:v1")
 
 
-def test_kept_layers_are_dropped_when_the_disk_gets_full_and_the_doctor_says_so(lab: Lab) -> None:
+def test_kept_layers_are_dropped_when_the_disk_gets_full(lab: Lab) -> None:
     node = lab.nodes["n1"]
     first = push_new_image(lab, "a", layer_sizes=[25 * MEBIBYTE])
     second = push_new_image(lab, "b", layer_sizes=[30 * MEBIBYTE])
@@ -195,7 +203,7 @@ def test_kept_layers_are_dropped_when_the_disk_gets_full_and_the_doctor_says_so(
     pull_and_collect_garbage(node, "c")
     assert node.has_whole(third)
     disk = node.containerd.root
-    (disk / "filler").write_bytes(bytes(shutil.disk_usage(disk).free - 10 * MEBIBYTE))
+    (disk / "filler").write_bytes(bytes(shutil.disk_usage(disk).free - 10 * MEBIBYTE))  # leaves a tenth free
     wait_for_stored_parts(node, third, WITHOUT_LAYERS)
     (disk / "filler").unlink()
 
@@ -205,6 +213,9 @@ def test_kept_layers_are_dropped_when_the_disk_gets_full_and_the_doctor_says_so(
     node.remove("a:v1")
     node.remove("c:v1")
     wait_for_store_status(node, dropped_layers=0)
+
+
+# The mirror keeps layers already while their pull is running.
 
 
 def test_a_cancelled_pull_leaves_no_kept_layer(lab: Lab) -> None:
@@ -242,8 +253,14 @@ def test_a_mirror_that_starts_during_a_pull_keeps_its_layers(lab: Lab) -> None:
     node.remove("running:v1")
 
 
+# Keeping has no side effects, and can be switched off.
+
+
 def test_a_list_in_config_path_is_no_fault_on_a_node_that_discards(lab: Lab, release: Release) -> None:
-    """The doctor must find out that this containerd discards layers, and therefore can read such a list."""
+    """The lab's discarding containerds have a list of directories as their `config_path`.
+
+    Some containerds can't read such a list, but one that discards layers can. The doctor must find that out itself.
+    """
     node = lab.nodes["n1"]
     # Only containerd 2.0 to 2.3 don't report their settings. All others must work without the file.
     needs_config_file = (2, 0) <= parse_version(release.verified_version()) < (2, 4)
@@ -256,6 +273,7 @@ def test_a_list_in_config_path_is_no_fault_on_a_node_that_discards(lab: Lab, rel
         )
         return report
 
+    # The only fault is that the doctor can't reach the mirror, which `without_mirror` has caused on purpose.
     wait_for_faults(run_doctor, "node-unreachable")
 
 
@@ -266,6 +284,7 @@ def test_an_empty_change_of_a_manifests_labels_removes_nothing(lab: Lab) -> None
     pull_and_collect_garbage(node, "masked")
 
     with closing(ContainerdApi(node.containerd.socket, "k8s.io")) as api:
+        # `link` is the call by which the mirror changes the labels. Here it names no layer at all.
         api.link(Digest.parse(image.digest), keep=(), drop=(), forget=())
     node.collect_garbage()
 
@@ -280,7 +299,8 @@ def called_api_methods(node: Node) -> set[str]:
     return set(re.findall(counter_above_zero, metrics, re.MULTILINE))
 
 
-def test_only_confirmations_of_tags_are_written_on_a_node_that_does_not_discard(lab: Lab) -> None:
+def test_no_label_for_keeping_is_written_if_containerd_does_not_discard(lab: Lab) -> None:
+    """The mirror's only write there is the label `rykte.confirmed`, which is about tags and keeps no layer."""
     node = lab.nodes["plain"]
     reads = {"Info", "List", "ListResources", "ListStatuses", "Get", "Read", "Subscribe", "Version", "Plugins"}
 
@@ -297,7 +317,7 @@ def test_only_confirmations_of_tags_are_written_on_a_node_that_does_not_discard(
     wait_for_store_status(node, kept_bytes=0, incomplete_images=0)
 
 
-def test_with_keep_layers_off_old_and_new_layers_are_discarded_and_the_doctor_says_so(lab: Lab) -> None:
+def test_with_keep_layers_off_old_and_new_layers_are_discarded(lab: Lab) -> None:
     node = lab.nodes["n2"]
     old_image = push_new_image(lab, "before")
     new_image = push_new_image(lab, "after")
