@@ -1,7 +1,11 @@
-"""Tests for the election of the node whose gossip address is in a Kubernetes Lease, where new nodes can read it.
+"""`Election`, which decides whose address is in the Kubernetes Lease where new nodes look for their cluster.
 
-The *holder* renews the Lease. If its version stays the same for 10 s, it has expired, and another *candidate* takes it.
-The first tests give single Leases to one `Election`. The later ones run several candidates against a fake API server.
+One node, the *holder*, writes "n1@10.0.0.1:7946" into the Lease and renews it every 2 s. A few other nodes, the
+*candidates*, read it just as often, and one of them takes over if the holder has crashed.
+
+The nodes' clocks may disagree, so a candidate ignores the times in the Lease. It watches the `resourceVersion`, and
+takes the Lease when that has not changed for 10 s by its own clock. After a gap of more than 5 s between two reads it
+starts counting afresh, since the API server may have been down for the holder too. That is why the tests read in steps.
 """
 
 import random
@@ -30,12 +34,13 @@ def _lease(*, holder: str = "n1@10.0.0.1:7946", version: str = "1", **spec: Any)
 def _lease_to_write(
     election: Election, *, after_reading: Lease | None, now: float, is_candidate: bool = True
 ) -> Lease | None:
-    """Show the election the current Lease. Return the Lease that it wants to write, if any."""
+    """Show the election the current Lease at second `now`. Return what it wants to write, or None to leave it alone."""
     election.record_lease(after_reading, now)
     return election.lease_to_write(after_reading, START_DATE + timedelta(seconds=now), is_candidate=is_candidate)
 
 
 # -- the decisions of one node --
+# The node is n2, and n1 holds the Lease unless a test says otherwise.
 
 
 @pytest.fixture
@@ -48,8 +53,9 @@ def test_a_lease_without_a_holder_is_taken_at_once(election: Election) -> None:
     assert _lease_to_write(election, after_reading=_lease(holder=""), now=0.0) is not None
 
 
-def test_a_lease_expires_when_its_version_is_ten_seconds_old_whatever_its_renew_time_says(election: Election) -> None:
+def test_a_lease_expires_ten_seconds_after_its_version_was_first_seen(election: Election) -> None:
     spec = {"renewTime": "1999-01-01T00:00:00.000000Z", "leaseDurationSeconds": 10, "leaseTransitions": 4}
+    # The renew time is long past, but does not count. A renewal at second 110 restarts the ten seconds.
     for now in (100.0, 104.0, 109.0):
         assert _lease_to_write(election, after_reading=_lease(version="1", **spec), now=now) is None
     for now in (110.0, 115.0, 119.9):
@@ -58,11 +64,11 @@ def test_a_lease_expires_when_its_version_is_ten_seconds_old_whatever_its_renew_
     taken = _lease_to_write(election, after_reading=_lease(version="2", **spec), now=120.0)
 
     assert taken is not None
-    assert taken["metadata"] == {"resourceVersion": "2"}
+    assert taken["metadata"] == {"resourceVersion": "2"}  # so the write fails if another node was faster
     assert taken["spec"]["leaseTransitions"] == 5
 
 
-def test_an_invalid_duration_in_the_lease_is_ignored(election: Election) -> None:
+def test_an_invalid_duration_in_the_lease_counts_as_ten_seconds(election: Election) -> None:
     lease = _lease(leaseDurationSeconds="x")
 
     for now in (0.0, 5.0, 9.0):
@@ -83,7 +89,7 @@ def test_a_lease_with_missing_fields_has_no_holder(election: Election, lease: Le
         pytest.param(_lease(), ("10.0.0.1", 7946), id="expired"),
     ],
 )
-def test_a_node_that_is_no_candidate_reads_the_lease_but_never_takes_it(
+def test_a_node_that_is_no_candidate_never_takes_the_lease(
     election: Election, lease: Lease | None, holder_address: Address | None
 ) -> None:
     for now in (0.0, 5.0, 10.0, 15.0):
@@ -92,7 +98,7 @@ def test_a_node_that_is_no_candidate_reads_the_lease_but_never_takes_it(
     assert election.holder_address() == holder_address
 
 
-def test_a_holder_renews_the_lease_even_if_it_is_no_longer_a_candidate(election: Election) -> None:
+def test_a_holder_that_is_no_longer_a_candidate_still_renews_the_lease(election: Election) -> None:
     own_lease = _lease(holder="n2@10.0.0.2:7946")
 
     assert _lease_to_write(election, after_reading=own_lease, now=60.0, is_candidate=False) is not None
@@ -121,6 +127,7 @@ def test_the_address_can_be_read_back_from_the_lease(address: Address) -> None:
 
 
 # -- several candidates --
+# The API server refuses a write with 409 Conflict if the Lease has changed since the writer read it.
 
 LEASES_PATH = "/leases"
 LEASE_PATH = f"{LEASES_PATH}/rykte"
@@ -178,7 +185,7 @@ def server() -> FakeKubernetes:
     return FakeKubernetes()
 
 
-def test_the_first_candidate_creates_the_lease_and_a_renewal_changes_only_the_renew_time(
+def test_a_renewal_changes_only_the_renew_time_of_a_new_lease(
     server: FakeKubernetes,
 ) -> None:
     candidate = Candidate(1, server)
@@ -200,17 +207,18 @@ def test_the_first_candidate_creates_the_lease_and_a_renewal_changes_only_the_re
     assert candidate.election.holder_address() == ("10.0.0.1", 7946)
 
 
-def test_only_the_faster_of_two_candidates_gets_a_new_or_an_expired_lease(server: FakeKubernetes) -> None:
+def test_only_the_faster_of_two_candidates_gets_the_lease(server: FakeKubernetes) -> None:
     first_holder = Candidate(1, server)
     loser = Candidate(2, server)
     successor = Candidate(3, server)
 
+    # The first race is for a Lease that does not exist yet.
     first_holder.read_lease(now=0.0)
     loser.read_lease(now=0.0)
     assert first_holder.write_lease() == HTTPStatus.CREATED
     assert loser.write_lease() == HTTPStatus.CONFLICT
 
-    # The holder never renews, and the others read every two seconds until the Lease has expired.
+    # The second race is for an expired Lease: the holder never renews, and the others read at seconds 1, 3, … 11.
     for now in range(1, LEASE_DURATION_S + 2, 2):
         loser.read_lease(now)
         successor.read_lease(now)
@@ -223,6 +231,8 @@ def test_only_the_faster_of_two_candidates_gets_a_new_or_an_expired_lease(server
 
 
 # -- candidates that poll at random times --
+# A candidate polls at least every 3 s here, and writes within 1 s. So a takeover needs about 15 s at most: up to 3 s
+# to see the last renewal, 10 s for the expiry, and the next poll. The first 10 s of each test elect a holder.
 
 
 @dataclass
@@ -268,9 +278,7 @@ class Simulation:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_crashed_holder_has_one_successor_within_15_s_although_all_clocks_are_wrong(
-    server: FakeKubernetes, seed: int
-) -> None:
+def test_a_crashed_holder_has_one_successor_within_15_s_despite_wrong_clocks(server: FakeKubernetes, seed: int) -> None:
     rng = random.Random(seed)
     candidates = [
         Candidate(number, server, clock_ahead_s=rng.uniform(-9999, 9999), clock_rate=rng.uniform(0.95, 1.05))
@@ -306,13 +314,13 @@ def test_the_holder_keeps_the_lease_through_an_outage_of_the_api_server(
     simulation.run(seconds=outage_s)
     for candidate in simulation.candidates:
         candidate.can_reach_server = True
-    simulation.run(seconds=4.0)
+    simulation.run(seconds=4.0)  # long enough for each candidate to read and write once
 
     assert simulation.holders() == holders_before
     assert server.objects[LEASE_PATH]["spec"]["leaseTransitions"] == 0
 
 
-def test_a_holder_that_is_cut_off_loses_the_lease_and_later_accepts_its_successor(server: FakeKubernetes) -> None:
+def test_a_holder_that_was_cut_off_accepts_its_successor(server: FakeKubernetes) -> None:
     simulation = Simulation([Candidate(number, server) for number in (1, 2, 3)])
     simulation.run(seconds=10.0)
     (old_holder,) = simulation.holders()

@@ -1,7 +1,12 @@
-"""Tests for `--bootstrap lease`, with which new nodes find their cluster at the address in a Kubernetes Lease.
+"""`--bootstrap lease`: how a new node finds its cluster through a Kubernetes Lease.
 
-The *holder* of the Lease renews it, and a few *candidates* poll it, so that one of them can take over. Each call of
-`addresses` polls too. The rules of that election are tested in test_election.py.
+To join the cluster, a node needs the address of one member, and it asks its *bootstrapper* for that. With this option,
+one node, the *holder*, keeps its address in a Lease ("n1@10.0.0.1:7946") and renews it. Polls by thousands of nodes
+would overload the API server, so only a few *candidates* poll the Lease, and one takes over if the renewals stop.
+
+A *poll* reads the Lease, and then takes or renews it if the node may. `addresses()` polls once, and returns the
+holder's address. The fixture `cluster` has a fake API server without a Lease, and a clock that moves only when a test
+moves it. A node is a candidate unless the test says otherwise. test_election.py has the finer rules of the election.
 """
 
 import random
@@ -69,6 +74,12 @@ class Cluster:
     def request_count(self, method: str) -> int:
         return self.api_server.asked.get(method, 0)
 
+    def request_counts_by_method(self) -> dict[str, int]:
+        return dict(self.api_server.asked)
+
+    def allow_only(self, *, rbac_verbs: set[str]) -> None:
+        self.api_server.verbs = rbac_verbs
+
     def stop(self) -> None:
         for bootstrapper in self._bootstrappers:
             bootstrapper.stop()
@@ -98,14 +109,14 @@ class TestLeaseBootstrapper(BootstrapperContract):
         return self.cluster.add_node(1, is_candidate=False)
 
     def out_of_order(self) -> Bootstrapper | None:
-        self.cluster.api_server.verbs = set()  # RBAC allows nothing
+        self.cluster.allow_only(rbac_verbs=set())
         return self.cluster.add_node(1)
 
 
 # -- taking the Lease --
 
 
-def test_the_first_node_takes_the_lease_and_another_takes_over_ten_seconds_after_its_last_renewal(
+def test_another_node_takes_over_a_lease_that_is_not_renewed(
     cluster: Cluster,
 ) -> None:
     n1 = cluster.add_node(1)
@@ -113,7 +124,8 @@ def test_the_first_node_takes_the_lease_and_another_takes_over_ten_seconds_after
     assert n1.addresses() == [ADDRESS_OF_N1]
     assert n2.addresses() == [ADDRESS_OF_N1]
 
-    # A longer gap between two polls would pass for an outage of the API server.
+    # n1 stays silent for 3 * 4 s, and a Lease lasts 10 s. n2 polls in between, because it would take one long gap
+    # between its polls for an outage of the API server, during which n1 could not have renewed.
     for _ in range(2):
         cluster.clock.now += 4.0
         n2.addresses()
@@ -129,18 +141,19 @@ def test_the_loser_of_a_race_returns_the_address_of_the_winner(cluster: Cluster)
     real_get = loser.api.get
 
     def find_no_lease_and_be_overtaken(_resource: Resource) -> None:
-        loser.api.get = real_get
+        """The loser's first read returns None for "no Lease". Just then, the winner creates the Lease."""
+        loser.api.get = real_get  # later reads are real
         winner.poll_lease()
 
     loser.api.get = find_no_lease_and_be_overtaken
 
     assert loser.addresses() == [ADDRESS_OF_N1]
     # The winner reads and creates. The loser fails to create, and reads.
-    assert cluster.api_server.asked == {"GET": 2, "POST": 2}
+    assert cluster.request_counts_by_method() == {"GET": 2, "POST": 2}
 
 
-def test_the_error_for_a_missing_permission_has_the_rbac_rule_that_grants_it(cluster: Cluster) -> None:
-    cluster.api_server.verbs = {"create"}
+def test_the_error_for_a_missing_permission_names_the_rbac_rule(cluster: Cluster) -> None:
+    cluster.allow_only(rbac_verbs={"create"})
 
     with pytest.raises(
         BootstrapError,
@@ -164,14 +177,14 @@ def test_the_lease_of_another_program_is_an_error_and_stays_unchanged(cluster: C
 
 
 @may_leave_a_socket_open
-def test_a_candidate_polls_despite_errors_and_then_renews_the_lease_until_it_stops(cluster: Cluster) -> None:
-    cluster.api_server.verbs = set()
+def test_a_candidate_keeps_polling_until_the_api_server_allows_the_requests(cluster: Cluster) -> None:
+    cluster.allow_only(rbac_verbs=set())
     node = cluster.add_node(1, poll_interval_s=0.001)
 
     with capture_logs() as logs:
         node.start(report_address=lambda _address: None)
         wait_until("three refused reads", lambda: cluster.request_count("GET"), satisfies=lambda count: count >= 3)
-        cluster.api_server.verbs = {"get", "create", "update"}
+        cluster.allow_only(rbac_verbs={"get", "create", "update"})
         wait_until("two renewals", lambda: cluster.request_count("PUT"), satisfies=lambda count: count >= 2)
         node.stop()
         node.stop()  # a second call must do nothing
@@ -186,7 +199,7 @@ def test_a_node_that_is_no_candidate_does_not_poll(cluster: Cluster) -> None:
     for _ in range(20):
         gevent.sleep(0.002)
 
-    assert cluster.api_server.asked == {}
+    assert cluster.request_counts_by_method() == {}
 
 
 @may_leave_a_socket_open
@@ -197,41 +210,54 @@ def test_a_node_that_is_no_candidate_does_not_poll(cluster: Cluster) -> None:
 def test_a_holder_outside_of_the_cluster_is_joined_at_once(
     cluster: Cluster, new_number: int, remaining_numbers: list[int]
 ) -> None:
-    """If a node that is alone takes the free Lease of a running cluster, a candidate joins it after its next poll."""
-    network = FakeCluster()
-    members = {number: network.node(f"n{number}", host=f"10.0.0.{number}") for number in (1, *remaining_numbers)}
+    """A node that is alone may take the free Lease of a running cluster, and believe that it is the first node.
+
+    So a candidate that sees an unknown holder joins it at once, and does not wait for its next regular search.
+    """
+    # Step 1: a cluster is running. Its members talk over a fake gossip network, apart from the API server.
+    gossip = FakeCluster()
+    members = {number: gossip.node(f"n{number}", host=f"10.0.0.{number}") for number in (1, *remaining_numbers)}
     for member in members.values():
-        member.start(Recorder())
+        member.start(Recorder())  # a listener for events, which this test ignores
         member.join([members[1].address])
+
+    # Step 2: n1 holds the Lease. n2 runs `Bootstrap`, the loop that joins the addresses from its bootstrapper.
     holder = cluster.add_node(1)
     holder.poll_lease()
     n2 = cluster.add_node(2, poll_interval_s=0.001, is_candidate=False)
-    search_of_n2 = Bootstrap(members[2], n2, random.Random(1), clock=cluster.clock)
-    search_of_n2.start()
-    search_of_n2.wait_until_ready(timeout_s=10, first_sync=Event())  # its next regular round is a minute away
+    join_loop_of_n2 = Bootstrap(members[2], n2, random.Random(1), clock=cluster.clock)
+    join_loop_of_n2.start()
+    join_loop_of_n2.wait_until_ready(timeout_s=10, first_sync=Event())  # its next regular search is a minute away
 
+    # Step 3: n1 leaves, and releases the Lease.
     members[1].leave(timeout_s=1)
     members[1].stop()
     holder.stop()
-    newcomer = network.node("new", host=f"10.0.0.{new_number}")
+
+    # Step 4: a newcomer that knows no member takes the Lease.
+    newcomer = gossip.node("new", host=f"10.0.0.{new_number}")
     newcomer.start(Recorder())
     cluster.add_node(new_number).poll_lease()
-    n2.is_candidate = lambda: True  # only now, so that it loses the race for the Lease
 
+    # Step 5: n2 begins to poll. As a candidate from the start, it would have taken the Lease itself.
+    n2.is_candidate = lambda: True
+    # One poll should be enough. The limit of 20 only ends the wait if the test fails.
     last_allowed_poll = cluster.request_count("GET") + 20
     wait_until(
         "n2 joins the newcomer, or polls 20 times without doing so",
         lambda: {"members": len(newcomer.members()), "polls": cluster.request_count("GET")},
         satisfies=lambda seen: seen["members"] > 1 or seen["polls"] >= last_allowed_poll,
     )
-    search_of_n2.stop()
-    assert len(newcomer.members()) == len(remaining_numbers) + 1
+    join_loop_of_n2.stop()
+
+    assert len(newcomer.members()) == len(remaining_numbers) + 1  # the newcomer counts itself
 
 
 # -- releasing the Lease --
+# A holder that stops clears its name from the Lease, so that the others need not wait 10 s for the Lease to expire.
 
 
-def test_a_holder_that_stops_releases_the_lease_so_that_another_node_can_take_it_at_once(cluster: Cluster) -> None:
+def test_a_released_lease_can_be_taken_at_once(cluster: Cluster) -> None:
     n1 = cluster.add_node(1)
     n2 = cluster.add_node(2)
     assert n1.addresses() == [ADDRESS_OF_N1]
@@ -247,17 +273,17 @@ def test_a_node_that_is_not_the_holder_stops_without_a_request(cluster: Cluster)
     cluster.add_node(1).poll_lease()
     other_node = cluster.add_node(2)
     other_node.poll_lease()
-    requests_before = dict(cluster.api_server.asked)
+    requests_before = cluster.request_counts_by_method()
 
     other_node.stop()
 
-    assert cluster.api_server.asked == requests_before
+    assert cluster.request_counts_by_method() == requests_before
 
 
-def test_a_holder_does_not_release_a_lease_that_it_has_lost_since_its_last_poll(cluster: Cluster) -> None:
+def test_a_former_holder_does_not_release_the_lease_of_its_successor(cluster: Cluster) -> None:
     former_holder = cluster.add_node(1)
     former_holder.poll_lease()
-    cluster.lease_spec()["holderIdentity"] = "n3@10.0.0.3:7946"
+    cluster.lease_spec()["holderIdentity"] = "n3@10.0.0.3:7946"  # n1 has not seen this yet
 
     former_holder.stop()
 
@@ -271,7 +297,7 @@ def test_a_holder_does_not_release_a_lease_that_it_has_lost_since_its_last_poll(
 def test_a_lease_that_cannot_be_released_is_left_to_expire(cluster: Cluster, allowed_verbs: set[str]) -> None:
     holder = cluster.add_node(1)
     holder.poll_lease()
-    cluster.api_server.verbs = allowed_verbs
+    cluster.allow_only(rbac_verbs=allowed_verbs)
 
     with capture_logs() as logs:
         holder.stop()
@@ -280,6 +306,7 @@ def test_a_lease_that_cannot_be_released_is_left_to_expire(cluster: Cluster, all
 
 
 # -- who is a candidate --
+# Only members that run a mirror (Rykte's registry server) count. They publish its port in the tag "http".
 
 
 def _nine_members(name_prefix: str, state: MemberState, *, tags: dict[str, str]) -> list[Member]:
@@ -287,10 +314,11 @@ def _nine_members(name_prefix: str, state: MemberState, *, tags: dict[str, str])
 
 
 def test_only_the_first_running_mirrors_by_name_are_candidates() -> None:
-    agents_without_mirror = _nine_members("a", MemberState.ALIVE, tags={})
+    # Each group alone could fill all five places, and the two that must not count come first by name.
+    members_without_mirror = _nine_members("a", MemberState.ALIVE, tags={})
     failed_mirrors = _nine_members("b", MemberState.FAILED, tags={"http": "5000"})
     mirrors = _nine_members("c", MemberState.ALIVE, tags={"http": "5000"})
-    members = [*agents_without_mirror, *failed_mirrors, *mirrors]
+    members = [*members_without_mirror, *failed_mirrors, *mirrors]
 
     candidates = [mirror for mirror in mirrors if is_among_candidates(mirror, members)]
 
@@ -308,9 +336,8 @@ def test_a_mirror_that_is_alone_is_a_candidate() -> None:
 LEASE_OPTIONS = {"open": "true", "bootstrap": "lease", "bootstrap_lease_name": "rykte", "advertise_addr": "127.0.0.1"}
 
 
-def test_the_lease_has_the_address_of_the_serf_agent_and_not_that_of_the_options(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_the_lease_gets_the_address_of_the_serf_agent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """With `--engine serf`, a separate program does the gossip. New nodes need its address, not the configured one."""
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.0.0.9")
     monkeypatch.setenv("KUBERNETES_SERVICE_PORT", "443")
     (tmp_path / "namespace").write_text("x")
@@ -318,8 +345,9 @@ def test_the_lease_has_the_address_of_the_serf_agent_and_not_that_of_the_options
     config = Config.from_options({**LEASE_OPTIONS, "engine": "serf", "node_name": "n1", "gossip_addr": ":1"})
 
     bootstrapper = lease_bootstrapper(config, agent, account=tmp_path)
-    bootstrapper.stop()  # also works before the engine starts, while its address is unknown
-    lease = bootstrapper.election.lease_to_write(None, datetime.now(UTC), is_candidate=True)
+    bootstrapper.stop()  # must not fail, although the agent has not started
+    no_lease = None
+    lease = bootstrapper.election.lease_to_write(no_lease, datetime.now(UTC), is_candidate=True)
 
     assert lease is not None
     assert lease["spec"]["holderIdentity"] == f"n1@10.0.0.1:{agent.local().port}"
