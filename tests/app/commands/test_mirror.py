@@ -1,8 +1,15 @@
 """`rykte mirror add` and `rykte mirror remove`: their output, their exit codes, and the files that they leave.
 
-containerd reads `<certs directory>/<registry>/hosts.toml`, or `_default/hosts.toml` for a registry without a folder.
-`add` enters the mirror there. A host resolves tags only if its capabilities include "resolve". The registry
-`rykte.invalid` is that of the doctor's test image.
+The *mirror* is Rykte's registry server on a node. containerd asks it for images only if it is named in
+`<certs directory>/<registry>/hosts.toml`, or in `_default/hosts.toml`, which serves all registries without a folder.
+`add` writes the mirror into these files, and `remove` takes it out. `add --registry a.test` gives these hosts, which
+containerd tries in order:
+
+    [host."http://127.0.0.1:1"]            the mirror's first entry, which serves content
+    [host."https://a.test"]                the registry itself
+    [host."http://127.0.0.1:1/last/v2"]    the mirror's last entry, which resolves tags if the registry has failed
+
+The tests run the commands on an empty temporary directory. Nothing connects to the hosts.
 """
 
 import base64
@@ -32,15 +39,18 @@ def read_hosts(certs_dir: Path, registry: str) -> dict[str, Any]:
     return dict(tomllib.loads((certs_dir / registry / "hosts.toml").read_text())["host"])
 
 
-def folders_by_resolving(certs_dir: Path, *, resolves_tags: bool) -> set[str]:
+def folders_where_mirror(certs_dir: Path, *, resolves_tags: bool) -> set[str]:
+    """containerd asks a host for tags only if the host's capabilities include "resolve"."""
     files = certs_dir.glob("*/hosts.toml")
     return {file.parent.name for file in files if ('"resolve"' in file.read_text()) == resolves_tags}
 
 
 # -- which files are written --
+# `rykte doctor` checks a node by pulling a test image from the made-up registry `rykte.invalid`. So `add` writes a file
+# for that registry too, unless `_default` covers it.
 
 
-def test_add_and_remove_print_what_they_did_and_can_be_repeated(tmp_path: Path) -> None:
+def test_a_repeated_add_or_remove_reports_that_nothing_changes(tmp_path: Path) -> None:
     arguments = ["--registry", "https://docker.io", "--registry", "_default", "--no-resolve-tags"]
 
     first_add = mirror_add(tmp_path, *arguments)
@@ -59,7 +69,7 @@ def test_add_and_remove_print_what_they_did_and_can_be_repeated(tmp_path: Path) 
 
 
 @pytest.mark.parametrize(
-    ("strict", "without_resolve"),
+    ("strict_registry", "folders_without_tags"),
     [
         pytest.param("*", {"_default", "a.test", "b.test_5000_"}, id="all"),
         pytest.param("b.test", {"b.test", "b.test_5000_"}, id="each port of a host"),
@@ -68,32 +78,40 @@ def test_add_and_remove_print_what_they_did_and_can_be_repeated(tmp_path: Path) 
         pytest.param("a.test/team", set(), id="only a repository"),
     ],
 )
-def test_the_mirror_resolves_no_tags_of_a_registry_while_it_is_strict(
-    tmp_path: Path, strict: str, without_resolve: set[str]
+def test_the_mirror_resolves_no_tags_of_a_strict_registry(
+    tmp_path: Path, strict_registry: str, folders_without_tags: set[str]
 ) -> None:
-    """hosts.toml can't express that for a single repository, so the command prints a note then."""
-    for registry in ("a.test", "b.test_5000_"):
+    """Any process may take the mirror's port, so `--strict-registry` keeps containerd from asking there for tags.
+
+    A hosts.toml covers a whole registry. If only one repository is strict, the command can only print a note.
+    """
+    for registry in ("a.test", "b.test_5000_"):  # the second is containerd's folder for b.test:5000
         (tmp_path / registry).mkdir()
 
-    result = mirror_add(tmp_path, "--registry", "_default", "--replace", "--strict-registry", strict)
-    assert folders_by_resolving(tmp_path, resolves_tags=False) == without_resolve
+    result = mirror_add(tmp_path, "--registry", "_default", "--replace", "--strict-registry", strict_registry)
+    assert folders_where_mirror(tmp_path, resolves_tags=False) == folders_without_tags
     has_note = "still asks the mirror for tags" in result.stderr
-    assert has_note == (without_resolve == set())
+    is_only_a_repository_strict = not folders_without_tags
+    assert has_note == is_only_a_repository_strict
 
+    # A run without the option undoes its effect.
     mirror_add(tmp_path, "--registry", "_default", "--replace")
-    assert folders_by_resolving(tmp_path, resolves_tags=True) == {"_default", "a.test", "b.test_5000_"}
+    assert folders_where_mirror(tmp_path, resolves_tags=True) == {"_default", "a.test", "b.test_5000_"}
 
 
 def add_default_before_missing_directory(folder: Path) -> Result:
-    """containerd searches the certs directories `a` and `b`, of which `b` is missing. Add `_default` to `a`."""
+    """Configure containerd to search the certs directories `a` and then `b`, which is missing. Add `_default` to `a`.
+
+    The command reads the config.toml that lies beside its certs directory.
+    """
     (folder / "config.toml").write_text(f'[plugins.cri.registry]\nconfig_path = "{folder}/a:{folder}/b"\n')
     return mirror_add(folder / "a", "--registry=_default")
 
 
-def test_in_a_pod_default_is_not_written_before_a_missing_directory(
+def test_in_a_pod_the_default_file_must_not_hide_a_missing_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The directory may exist on the node, and `_default` would hide its files."""
+    """A pod sees only what it has mounted. So `b` may exist on the node, where `a/_default` would hide its files."""
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.0.0.1")
 
     result = add_default_before_missing_directory(tmp_path)
@@ -102,7 +120,7 @@ def test_in_a_pod_default_is_not_written_before_a_missing_directory(
     assert not (tmp_path / "a/_default").exists()
 
 
-def test_outside_a_pod_default_is_written_before_a_missing_directory(
+def test_outside_a_pod_a_missing_directory_does_not_prevent_the_default_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
@@ -113,7 +131,7 @@ def test_outside_a_pod_default_is_written_before_a_missing_directory(
     assert (tmp_path / "a/_default").exists()
 
 
-def test_add_keeps_its_files_for_other_registries_unless_told_to_replace_them(tmp_path: Path) -> None:
+def test_files_of_an_earlier_add_are_removed_only_with_replace(tmp_path: Path) -> None:
     mirror_add(tmp_path, "--registry", "_default")
 
     result = mirror_add(tmp_path, "--registry", "a.test")
@@ -128,8 +146,8 @@ def test_add_keeps_its_files_for_other_registries_unless_told_to_replace_them(tm
     ]
 
 
-def test_an_invalid_file_is_kept_and_reported_but_is_no_failure(tmp_path: Path) -> None:
-    """With another exit code, the chart's pod could not start."""
+def test_an_invalid_hosts_file_causes_only_a_note(tmp_path: Path) -> None:
+    """The Helm chart runs this command when the mirror's pod starts, so a failure would keep the pod from starting."""
     (tmp_path / "docker.io").mkdir()
     (tmp_path / "docker.io" / "hosts.toml").write_text("server = ")
 
@@ -148,12 +166,12 @@ def test_a_second_mirror_can_have_a_path_and_options(tmp_path: Path) -> None:
     assert result.exit_code == 0
     hosts = read_hosts(tmp_path, "a.test")
     assert list(hosts) == [MIRROR, harbor, "https://a.test", f"{MIRROR}/last/v2"]
-    assert hosts[harbor]["override_path"] is True
+    assert hosts[harbor]["override_path"] is True  # keeps containerd from appending /v2 to the path
     assert hosts[harbor]["skip_verify"] is True
     assert [url for url, table in hosts.items() if "skip_verify" in table] == [harbor]
 
 
-def test_without_default_the_doctors_image_gets_a_file_with_only_the_mirror(tmp_path: Path) -> None:
+def test_the_file_for_the_doctors_test_image_names_only_the_mirror(tmp_path: Path) -> None:
     mirror_add(tmp_path, "--registry", "a.test")
 
     text = (tmp_path / "rykte.invalid" / "hosts.toml").read_text()
@@ -174,9 +192,11 @@ def test_remove_keeps_what_the_operator_has_appended(tmp_path: Path) -> None:
 
 
 # -- notes --
+# Some options have effects that an operator may not expect. The command warns of them on stderr.
 
 
-def test_an_ipv6_mirror_gets_a_note_unless_the_files_are_for_containerd_1(tmp_path: Path) -> None:
+def test_an_ipv6_mirror_gets_a_note_about_containerd_1(tmp_path: Path) -> None:
+    """containerd 1.x and 2.x need different files for an IPv6 address, and the command writes for 2.x by default."""
     ipv6_mirror = "http://[fd00::1]:5000"
 
     result = mirror_add(tmp_path, "--registry", "a.test", mirror=ipv6_mirror)
@@ -187,11 +207,13 @@ def test_an_ipv6_mirror_gets_a_note_unless_the_files_are_for_containerd_1(tmp_pa
     assert result.stderr == ""
 
 
-def test_no_upstream_says_what_else_is_necessary(tmp_path: Path) -> None:
+def test_no_upstream_says_what_else_an_air_gap_needs(tmp_path: Path) -> None:
+    """`--no-upstream` leaves the registry itself out of the file, so that containerd asks only mirrors."""
     for_one_registry = mirror_add(tmp_path, "--no-upstream", "--registry", "a.test")
     assert "note: containerd still asks all other registries" in for_one_registry.stderr
 
     for_all = mirror_add(tmp_path, "--no-upstream", "--registry", "_default")
+    # The final "." is the option's value: a regular expression that matches every tag.
     assert for_all.stderr == "note: nobody else can resolve tags now: run the mirrors with --immutable-tags .\n"
 
     without_tags = mirror_add(tmp_path, "--no-upstream", "--registry", "a.test", "--no-resolve-tags")
@@ -215,9 +237,11 @@ def test_no_upstream_says_if_only_the_first_mirror_resolves_tags(
 
 
 # -- secrets --
+# A mirror may require a token, which containerd sends in a header field. The token is derived from the cluster's key.
+# While that key is being replaced, the key file has both the new key and the old one.
 
 
-def test_only_the_first_mirror_gets_a_token_which_comes_from_the_first_key(tmp_path: Path) -> None:
+def test_only_the_first_mirror_gets_the_token_of_the_first_key(tmp_path: Path) -> None:
     new_key = base64.b64encode(b"\x01" * 32)
     old_key = base64.b64encode(b"\x02" * 32)
     key_file = tmp_path / "keys"
@@ -233,14 +257,14 @@ def test_only_the_first_mirror_gets_a_token_which_comes_from_the_first_key(tmp_p
     assert "header" not in hosts["https://cache.test"]
 
 
-def test_the_mirrors_entries_get_the_fields_of_a_header_file_and_others_can_not_read_them(tmp_path: Path) -> None:
+def test_fields_of_a_header_file_are_revealed_only_to_the_mirror(tmp_path: Path) -> None:
     header_file = tmp_path / "header"
     header_file.write_text("Authorization: Basic c2VjcmV0\n\nX-A: b\n")
 
     result = mirror_add(tmp_path / "certs", "--registry", "a.test", "--header-file", str(header_file))
 
     assert result.exit_code == 0
-    assert (tmp_path / "certs/a.test/hosts.toml").stat().st_mode & 0o777 == 0o640
+    assert (tmp_path / "certs/a.test/hosts.toml").stat().st_mode & 0o777 == 0o640  # other users cannot read it
     first_entry, registry, last_entry = read_hosts(tmp_path / "certs", "a.test").values()
     assert first_entry["header"] == last_entry["header"] == {"Authorization": "Basic c2VjcmV0", "X-A": "b"}
     assert "header" not in registry
@@ -253,12 +277,13 @@ def test_the_mirrors_entries_get_the_fields_of_a_header_file_and_others_can_not_
         pytest.param(
             "--header-file", b"X-A: b\nBasic c2VjcmV0\n", "has no header field in line 2", "c2VjcmV0", id="no field"
         ),
+        # Python's own decoding error would quote the byte as "0xff".
         pytest.param(
             "--header-file", b"X-A: \xff\n", "is not a text file: write one header field a line", "0xff", id="no text"
         ),
     ],
 )
-def test_the_error_about_an_invalid_secret_file_does_not_quote_it(
+def test_the_error_about_an_invalid_file_does_not_quote_the_secret(
     tmp_path: Path, flag: str, content: bytes, message: str, secret: str
 ) -> None:
     file = tmp_path / "secret"

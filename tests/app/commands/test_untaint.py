@@ -1,9 +1,12 @@
-"""Tests for how `rykte untaint` copes with failures of its connection to the API server.
+"""How `rykte untaint` copes with failures of its connection to the API server (and so `app/kubernetes/watch.py`).
 
-The command lists and then watches nodes, pods and events, and patches a node to remove its start-up taint. It uses
-asyncio, so it can't share the test's process with gevent. `tests/e2e/test_kubernetes.py` has a real API server.
+A new node can start with a taint, which keeps pods away until Rykte is ready there. The command lists and then watches
+nodes, pods and events, and removes the taint with a PATCH. Our fake server has one node that is due for that at once,
+so a PATCH shows that the command has got through to the server.
 
-The tests also cover `app/kubernetes/watch.py`, which lists and watches.
+The command uses asyncio, which can't share a process with gevent, so the tests run its main loop in a child process.
+`write_account` makes the files of a pod's service account: token and CA. `tests/e2e/test_kubernetes.py` has a real
+API server.
 """
 
 import json
@@ -47,14 +50,15 @@ class ListOnlyServer:
 
     def __init__(self, refusal_status: int = 403) -> None:
         self._refusal_status = refusal_status
-        self._has_got_patch = Event()
+        self.patch_arrived = Event()
 
-    def has_got_patch(self, *, within_s: float = 0) -> bool:
-        return self._has_got_patch.wait(within_s)
+    def wait_for_patch(self, *, timeout_s: float) -> bool:
+        """Return whether a PATCH has arrived by the end of the timeout."""
+        return self.patch_arrived.wait(timeout_s)
 
     def __call__(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> list[bytes]:
         if environ["REQUEST_METHOD"] == "PATCH":
-            self._has_got_patch.set()
+            self.patch_arrived.set()
 
         is_list = environ["REQUEST_METHOD"] == "GET" and "watch" not in environ["QUERY_STRING"]
         if is_list:
@@ -81,20 +85,21 @@ def _run_untaint(api: KubernetesApi, *, watch_timeout_s: float = 600) -> Iterato
 
 
 def test_a_server_is_refused_until_the_kubelet_has_written_its_ca(tmp_path: Path) -> None:
-    # The defaults of each Python version refuse this CA for one of these two reasons, but kubectl accepts it.
+    # We use an unusual CA that kubectl accepts. By default, some Python versions refuse it because it is no root, and
+    # the others because it lacks key ids.
     write_account(tmp_path, is_intermediate=True, has_key_ids=False)
     ca_of_server = (tmp_path / "ca.crt").read_bytes()
     server = ListOnlyServer()
 
     with serve_over_tls(server, account=tmp_path) as api:
-        write_account(tmp_path)  # replaces ca.crt by another CA
+        write_account(tmp_path)  # the pod starts with a wrong CA in ca.crt
         with _run_untaint(api) as process:
             assert "certificate verify failed" in process.stdout.readline()
-            assert not server.has_got_patch()
+            assert not server.patch_arrived.is_set()
 
-            (tmp_path / "ca.crt").write_bytes(ca_of_server)
+            (tmp_path / "ca.crt").write_bytes(ca_of_server)  # as the kubelet would
 
-            assert server.has_got_patch(within_s=TIMEOUT_S), "no patch has arrived since ca.crt is right"
+            assert server.wait_for_patch(timeout_s=TIMEOUT_S), "no patch has arrived, although ca.crt is right now"
 
 
 @pytest.mark.parametrize(
@@ -105,7 +110,7 @@ def test_a_server_is_refused_until_the_kubelet_has_written_its_ca(tmp_path: Path
         pytest.param(["token"], "token can't be read", id="no token"),
     ],
 )
-def test_the_command_ends_with_the_reason_if_no_watch_works_for_too_long(
+def test_the_command_ends_with_the_reason_if_no_watch_works(
     tmp_path: Path, missing_files: list[str], reason: str
 ) -> None:
     write_account(tmp_path)
@@ -140,15 +145,15 @@ def test_the_command_tries_again_after_the_html_page_of_a_load_balancer(
 
         is_server_up.set()
 
-        assert server.has_got_patch(within_s=TIMEOUT_S), "no patch has arrived since the server is up"
+        assert server.wait_for_patch(timeout_s=TIMEOUT_S), "no patch has arrived, although the server is up now"
 
 
-def _read_log_until_list(process: "subprocess.Popen[str]", *, number: int) -> str:
-    """Return the log up to the line about the list with this number, or up to the first warning."""
+def _read_log_of_listings(process: "subprocess.Popen[str]", *, count: int) -> str:
+    """Each listing logs "watching the cluster". Return the log up to `count` such lines, or up to the first warning."""
     log = ""
-    while log.count("watching the cluster") < number:
+    while log.count("watching the cluster") < count:
         line = process.stdout.readline()
-        assert line, f"the command has ended before list number {number}. Its log:\n{log}"
+        assert line, f"the command has ended before {count} listings. Its log:\n{log}"
         log += line
         if "can't watch the cluster" in line:
             break  # the expected list may never come
@@ -160,7 +165,7 @@ def test_an_expired_version_leads_to_a_new_list_without_a_warning(tmp_path: Path
     write_account(tmp_path)
 
     with serve_over_tls(ListOnlyServer(refusal_status=410), account=tmp_path) as api, _run_untaint(api) as process:
-        # There are three kinds of objects, so the fourth list follows a refused watch.
-        log = _read_log_until_list(process, number=4)
+        # Nodes, pods and events are each listed once at the start. So a fourth listing must follow a refused watch.
+        log = _read_log_of_listings(process, count=4)
 
     assert "can't watch the cluster" not in log
