@@ -1,12 +1,14 @@
-"""Tests for `Inventory`, a store's table of its blobs and image names.
+"""`Inventory`, the table of a node's blobs and image names, and `trees.py`, which knows each image's blobs.
 
-The store tells the inventory single changes, or a complete *listing*. `report_changes` then reads the manifests of new
-names, and tells the *watcher* what has changed. A name points to a *target*: a manifest, or an index of manifests for
-several platforms. The name is shown only while its target exists and is valid. An invalid image is *skipped*.
+A node tells other nodes what it can deliver, so it must never offer a name that it can't serve. But blobs and names
+arrive in any order. For example, the name "app:1" may be known before its *target*: the manifest, or the index of
+several platforms' manifests, to which the name points. The inventory then hides the name until the target is there.
 
-The fixture `store` is the smallest store that can own an inventory. Most of its methods return what the watcher got.
+The inventory's owner, a store, records each change in it and then calls `report_changes`. That reads the manifests of
+new names, and reports what is new: `BlobAdded`, `BlobRemoved`, and `Tagged` or `Untagged` for a name.
 
-The tests also cover `trees.py`, which knows the parts of each image.
+The fixture `store` is a minimal owner, which starts empty and keeps its files in a dict. Its methods make one change,
+and return the reports that the change has caused. So `== []` means that nothing was reported.
 """
 
 import json
@@ -37,9 +39,12 @@ OTHER_IMAGE = build_image([b"other"])
 ARM_IMAGE = build_image([b"arm"], "linux/arm64")
 INDEX = build_index({"linux/amd64": IMAGE, "linux/arm64": ARM_IMAGE})
 INVALID_MANIFEST = TestBlob(b"{}", OCI_MANIFEST)
+#: For a test in which the size of a blob plays no part.
+ANY_SIZE = 1
 
 
-def _named(target: Descriptor, name: str = NAME, *, updated_at: float = 0.0) -> Image:
+def _image_record(target: Descriptor, name: str = NAME, *, updated_at: float = 0.0) -> Image:
+    """Return the record that says "`name` points to `target`"."""
     return Image(name, target, updated_at)
 
 
@@ -68,6 +73,7 @@ class MinimalStore:
         self.put_name(name, image.target)
 
     def set_files_unnoticed(self, blobs: Iterable[TestBlob]) -> None:
+        """Replace all files, and don't tell the inventory."""
         self.files = {blob.digest: blob.content for blob in blobs}
 
     def list_files(self) -> dict[Digest, ContentInfo]:
@@ -98,9 +104,11 @@ def _assert_name_not_found(store: MinimalStore) -> None:
 
 
 # -- blobs --
+# The inventory knows each blob's media type, and its *repositories*, which decide who may download it. It learns the
+# repositories from the images that contain the blob, and from containerd's labels on the blob (`sources`).
 
 
-def test_a_blob_is_reported_once_when_it_appears_and_once_when_it_goes(store: MinimalStore) -> None:
+def test_a_repeated_addition_or_removal_of_a_blob_is_reported_once(store: MinimalStore) -> None:
     blob = TestBlob(b"abc", media_type="")
 
     assert store.put_blobs(blob) == [BlobAdded(blob.digest)]
@@ -114,7 +122,8 @@ def test_a_blob_is_reported_once_when_it_appears_and_once_when_it_goes(store: Mi
         store.inventory.size(blob.digest)
 
 
-def test_what_was_known_of_a_removed_blob_is_forgotten_since_a_new_file_may_differ(store: MinimalStore) -> None:
+def test_the_type_and_verification_of_a_removed_blob_are_forgotten(store: MinimalStore) -> None:
+    """Both were learned from the old file. If the blob returns, its new file may be damaged."""
     store.put_blobs(IMAGE.manifest)
     store.inventory.manifests.own_types[IMAGE.digest] = "a type that was read from the file"
     store.inventory.verified[IMAGE.digest] = (1,)  # the state of the verified file
@@ -125,12 +134,12 @@ def test_what_was_known_of_a_removed_blob_is_forgotten_since_a_new_file_may_diff
     assert store.inventory.verified == {}
 
 
-def test_a_blob_has_the_media_type_from_the_first_image_that_refers_to_it(store: MinimalStore) -> None:
+def test_the_first_image_that_contains_a_blob_decides_its_media_type(store: MinimalStore) -> None:
     store.put_blobs(*IMAGE.blobs.values())
     assert store.inventory.media_type(IMAGE.digest) is None
 
     store.put_name(NAME, IMAGE.target)
-    store.put_name("other.test/x:1", Descriptor(IMAGE.config.digest, size=1, media_type="odd"))
+    store.put_name("other.test/x:1", Descriptor(IMAGE.config.digest, size=ANY_SIZE, media_type="odd"))
     assert store.inventory.media_type(IMAGE.digest) == OCI_MANIFEST
     assert store.inventory.media_type(IMAGE.config.digest) == IMAGE.config.media_type
 
@@ -139,12 +148,12 @@ def test_a_blob_has_the_media_type_from_the_first_image_that_refers_to_it(store:
     assert store.inventory.media_type(IMAGE.config.digest) == "odd"
 
 
-def test_a_blob_belongs_to_the_repositories_of_its_images_and_of_its_labels(store: MinimalStore) -> None:
+def test_a_blob_gets_repositories_from_both_images_and_labels(store: MinimalStore) -> None:
     layer = IMAGE.layers[0].digest
     store.put_image(NAME, IMAGE)
 
     store.put_name(f"other.test:5000/x/y@{IMAGE.digest}", IMAGE.target)
-    store.inventory.put_blob(IMAGE.config.digest, ContentInfo(1, sources=frozenset({("labelled.test", "z")})))
+    store.inventory.put_blob(IMAGE.config.digest, ContentInfo(ANY_SIZE, sources=frozenset({("labelled.test", "z")})))
     assert store.inventory.repositories(layer) == {REPOSITORY, ("other.test:5000", "x/y")}
     assert ("labelled.test", "z") in store.inventory.repositories(IMAGE.config.digest)
 
@@ -152,20 +161,21 @@ def test_a_blob_belongs_to_the_repositories_of_its_images_and_of_its_labels(stor
     assert store.inventory.repositories(layer) == {("other.test:5000", "x/y")}
 
 
-def test_only_a_listing_removes_the_repositories_of_a_blobs_labels(store: MinimalStore) -> None:
+def test_only_a_full_listing_removes_a_repository_that_came_from_a_label(store: MinimalStore) -> None:
     digest = Digest.of(b"x")
-    without_labels = ContentInfo(1)
-    store.inventory.put_blob(digest, ContentInfo(1, sources=frozenset({REPOSITORY})))
+    without_labels = ContentInfo(ANY_SIZE)
+    store.inventory.put_blob(digest, ContentInfo(ANY_SIZE, sources=frozenset({REPOSITORY})))
 
     store.inventory.put_blob(digest, without_labels)
     assert store.inventory.repositories(digest) == {REPOSITORY}
 
     store.inventory.begin_listing()
-    store.inventory.end_listing({digest: without_labels}, [])
+    store.inventory.end_listing({digest: without_labels}, images=[])
     assert store.inventory.repositories(digest) == frozenset()
 
 
 # -- names --
+# A name is visible while its target is present and valid. Its layers may be missing.
 
 
 def test_a_name_is_reported_only_when_its_manifest_arrives(store: MinimalStore) -> None:
@@ -175,11 +185,11 @@ def test_a_name_is_reported_only_when_its_manifest_arrives(store: MinimalStore) 
 
     changes = store.put_blobs(IMAGE.manifest)
 
-    assert changes == [BlobAdded(IMAGE.digest), Tagged(_named(IMAGE.target))]
+    assert changes == [BlobAdded(IMAGE.digest), Tagged(_image_record(IMAGE.target))]
     assert store.inventory.resolve(KEY).target == IMAGE.target
 
 
-def test_a_name_disappears_and_returns_with_its_manifest_but_needs_no_layer(store: MinimalStore) -> None:
+def test_a_name_needs_its_manifest_but_no_layer(store: MinimalStore) -> None:
     layer = IMAGE.layers[0].digest
     store.put_image(NAME, IMAGE)
 
@@ -188,29 +198,32 @@ def test_a_name_disappears_and_returns_with_its_manifest_but_needs_no_layer(stor
     assert store.drop_blob(IMAGE.digest) == [Untagged(NAME), BlobRemoved(IMAGE.digest)]
     assert store.inventory.images() == []
 
-    assert store.put_blobs(IMAGE.manifest) == [BlobAdded(IMAGE.digest), Tagged(_named(IMAGE.target))]
+    assert store.put_blobs(IMAGE.manifest) == [BlobAdded(IMAGE.digest), Tagged(_image_record(IMAGE.target))]
 
 
-def test_a_name_is_reported_again_only_if_its_time_or_its_target_changes(store: MinimalStore) -> None:
+def test_only_a_new_time_or_target_reports_a_name_again(store: MinimalStore) -> None:
     store.put_blobs(*IMAGE.blobs.values(), *OTHER_IMAGE.blobs.values())
     store.put_name(NAME, IMAGE.target, updated_at=1.0)
 
-    assert store.put_name(NAME, IMAGE.target, updated_at=2.0) == [Tagged(_named(IMAGE.target, updated_at=2.0))]
+    assert store.put_name(NAME, IMAGE.target, updated_at=2.0) == [Tagged(_image_record(IMAGE.target, updated_at=2.0))]
     assert store.put_name(NAME, IMAGE.target, updated_at=2.0) == []
     assert store.inventory.resolve(KEY).updated_at == 2.0
 
     changes = store.put_name(NAME, OTHER_IMAGE.target, updated_at=3.0)
-    assert changes == [Tagged(_named(OTHER_IMAGE.target, updated_at=3.0))]
-    assert store.inventory.repositories(IMAGE.layers[0].digest) == frozenset()
+    assert changes == [Tagged(_image_record(OTHER_IMAGE.target, updated_at=3.0))]
+    assert store.inventory.repositories(IMAGE.layers[0].digest) == frozenset()  # no name leads to the old layer now
 
 
-def test_a_name_that_moves_to_a_missing_target_disappears_until_that_arrives(store: MinimalStore) -> None:
+def test_a_moved_name_is_hidden_until_its_new_target_arrives(store: MinimalStore) -> None:
     store.put_image(NAME, IMAGE)
 
     assert store.put_name(NAME, OTHER_IMAGE.target) == [Untagged(NAME)]
     _assert_name_not_found(store)
 
-    assert store.put_blobs(OTHER_IMAGE.manifest) == [BlobAdded(OTHER_IMAGE.digest), Tagged(_named(OTHER_IMAGE.target))]
+    assert store.put_blobs(OTHER_IMAGE.manifest) == [
+        BlobAdded(OTHER_IMAGE.digest),
+        Tagged(_image_record(OTHER_IMAGE.target)),
+    ]
 
 
 def test_a_name_with_a_digest_is_found_by_that_digest(store: MinimalStore) -> None:
@@ -219,7 +232,8 @@ def test_a_name_with_a_digest_is_found_by_that_digest(store: MinimalStore) -> No
     assert store.inventory.resolve(Key.parse(*REPOSITORY, str(IMAGE.digest))).target == IMAGE.target
 
 
-def test_of_two_spellings_of_a_name_the_other_remains_when_one_is_deleted(store: MinimalStore) -> None:
+def test_deleting_one_spelling_of_a_name_leaves_the_other(store: MinimalStore) -> None:
+    """A tag before a digest is ignored, so both names match the same request. containerd has a record for each."""
     without_tag = f"registry.test/team/app@{IMAGE.digest}"
     with_tag = f"registry.test/team/app:1@{IMAGE.digest}"
     store.put_image(without_tag, IMAGE)
@@ -234,21 +248,23 @@ def test_of_two_spellings_of_a_name_the_other_remains_when_one_is_deleted(store:
 @pytest.mark.parametrize(
     "unusable_target", [INVALID_MANIFEST.descriptor, OTHER_IMAGE.target], ids=["invalid target", "missing target"]
 )
-def test_an_unusable_spelling_of_a_name_does_not_hide_the_usable_one(
+def test_an_unusable_spelling_of_a_name_does_not_hide_the_usable_spelling(
     store: MinimalStore, unusable_target: Descriptor
 ) -> None:
-    other_spelling = "REGISTRY.test/team/app:1"
+    other_spelling = "REGISTRY.test/team/app:1"  # the same as NAME, since the case of a host does not matter
     store.put_blobs(INVALID_MANIFEST)
     store.put_image(NAME, IMAGE)
 
     store.put_name(other_spelling, unusable_target)
-    assert store.inventory.resolve(KEY) == _named(IMAGE.target)
+    assert store.inventory.resolve(KEY) == _image_record(IMAGE.target)
 
     store.inventory.drop_image(other_spelling)
-    assert store.inventory.resolve(KEY) == _named(IMAGE.target)
+    assert store.inventory.resolve(KEY) == _image_record(IMAGE.target)
 
 
 # -- indexes --
+# containerd usually pulls only its own platform, so most manifests of an index are missing. `INDEX.top` is the blob of
+# the index itself. A layer has the image's repository only if the inventory has seen that it belongs to the image.
 
 
 def _missing_digests(store: MinimalStore) -> set[Digest]:
@@ -258,7 +274,7 @@ def _missing_digests(store: MinimalStore) -> set[Digest]:
 def test_the_name_of_an_index_needs_only_the_index(store: MinimalStore) -> None:
     store.put_blobs(INDEX.top)
 
-    assert store.put_name(NAME, INDEX.target) == [Tagged(_named(INDEX.target))]
+    assert store.put_name(NAME, INDEX.target) == [Tagged(_image_record(INDEX.target))]
     assert store.inventory.resolve(KEY).target == INDEX.target
     assert _missing_digests(store) == {IMAGE.digest, ARM_IMAGE.digest}
 
@@ -266,7 +282,7 @@ def test_the_name_of_an_index_needs_only_the_index(store: MinimalStore) -> None:
     _assert_name_not_found(store)
 
 
-def test_the_layers_of_a_platform_belong_to_the_image_once_its_manifest_arrives(store: MinimalStore) -> None:
+def test_layers_join_the_image_when_their_manifest_arrives(store: MinimalStore) -> None:
     store.put_blobs(INDEX.top, *IMAGE.blobs.values())
     store.put_name(NAME, INDEX.target)
     assert ARM_IMAGE.digest in _missing_digests(store)
@@ -277,7 +293,8 @@ def test_the_layers_of_a_platform_belong_to_the_image_once_its_manifest_arrives(
     assert store.inventory.repositories(ARM_IMAGE.layers[0].digest) == {REPOSITORY}
 
 
-def test_the_layers_of_a_deleted_manifest_stay_in_the_image_when_another_manifest_returns(store: MinimalStore) -> None:
+def test_layers_stay_in_the_image_after_their_manifest_is_deleted(store: MinimalStore) -> None:
+    """The return of the amd64 manifest makes the inventory read the index again, while the arm64 manifest is gone."""
     store.put_image(NAME, build_index({"linux/arm64": ARM_IMAGE, "linux/amd64": IMAGE}))
     assert store.inventory.repositories(ARM_IMAGE.layers[0].digest) == {REPOSITORY}
     store.drop_blob(ARM_IMAGE.digest)
@@ -288,10 +305,10 @@ def test_the_layers_of_a_deleted_manifest_stay_in_the_image_when_another_manifes
     assert store.inventory.repositories(ARM_IMAGE.layers[0].digest) == {REPOSITORY}
 
 
-def test_an_invalid_manifest_in_an_index_hides_neither_the_name_nor_other_platforms(store: MinimalStore) -> None:
+def test_one_invalid_manifest_does_not_spoil_the_rest_of_an_index(store: MinimalStore) -> None:
     index = TestBlob(json.dumps({"manifests": [IMAGE.top.as_json(), INVALID_MANIFEST.as_json()]}).encode(), OCI_INDEX)
     store.put_blobs(index, *IMAGE.blobs.values())
-    assert store.put_name(NAME, index.descriptor) == [Tagged(_named(index.descriptor))]
+    assert store.put_name(NAME, index.descriptor) == [Tagged(_image_record(index.descriptor))]
 
     assert store.put_blobs(INVALID_MANIFEST) == [BlobAdded(INVALID_MANIFEST.digest)]
 
@@ -301,9 +318,11 @@ def test_an_invalid_manifest_in_an_index_hides_neither_the_name_nor_other_platfo
 
 
 # -- skipped images --
+# An image with an invalid name or target is *skipped*: it stays hidden, and `skipped` has the reason for the operator.
+# The same image may be recorded again and again, so the reason is logged only once.
 
 
-def test_an_image_with_an_invalid_manifest_is_logged_once_and_skipped_until_it_moves(store: MinimalStore) -> None:
+def test_an_image_is_skipped_while_its_manifest_is_invalid(store: MinimalStore) -> None:
     bad_name = "bad.test/x:1"
 
     with capture_logs() as logs:
@@ -316,7 +335,7 @@ def test_an_image_with_an_invalid_manifest_is_logged_once_and_skipped_until_it_m
     assert [image.name for image in store.inventory.images()] == [NAME]
     assert store.inventory.skipped.keys() == {bad_name}
 
-    assert store.put_name(bad_name, IMAGE.target) == [Tagged(_named(IMAGE.target, bad_name))]
+    assert store.put_name(bad_name, IMAGE.target) == [Tagged(_image_record(IMAGE.target, bad_name))]
     assert store.inventory.skipped == {}
 
 
@@ -330,7 +349,7 @@ def test_a_name_that_moves_to_an_invalid_manifest_disappears(store: MinimalStore
 
 
 @pytest.mark.parametrize("name", ["no-registry", "UPPER/case repo:1", "registry.test/x", "registry.test/x:", ""])
-def test_a_name_that_no_request_can_have_is_logged_once_and_skipped(store: MinimalStore, name: str) -> None:
+def test_a_malformed_name_is_skipped_until_its_deletion(store: MinimalStore, name: str) -> None:
     store.put_blobs(*IMAGE.blobs.values())
 
     with capture_logs() as logs:
@@ -343,7 +362,7 @@ def test_a_name_that_no_request_can_have_is_logged_once_and_skipped(store: Minim
     assert store.inventory.skipped == {}
 
 
-def test_a_name_returns_at_the_listing_after_its_damaged_manifest_is_replaced(store: MinimalStore) -> None:
+def test_a_listing_restores_a_name_whose_manifest_was_repaired(store: MinimalStore) -> None:
     store.files[IMAGE.digest] = b"damaged"
     store.inventory.put_blob(IMAGE.digest, ContentInfo(len(b"damaged")))
     store.put_name(NAME, IMAGE.target)
@@ -351,34 +370,36 @@ def test_a_name_returns_at_the_listing_after_its_damaged_manifest_is_replaced(st
 
     store.put_blobs(*IMAGE.blobs.values())
 
-    assert store.apply_listing([_named(IMAGE.target)]) == [Tagged(_named(IMAGE.target))]
+    assert store.apply_listing([_image_record(IMAGE.target)]) == [Tagged(_image_record(IMAGE.target))]
     assert store.inventory.skipped == {}
 
 
 def test_a_name_whose_entry_becomes_invalid_loses_its_former_target(store: MinimalStore) -> None:
     store.put_image(NAME, IMAGE)
 
-    assert store.apply_listing([], invalid_names={NAME: "means nothing"}) == [Untagged(NAME)]
-    assert store.inventory.skipped == {NAME: "means nothing"}
+    assert store.apply_listing(images=[], invalid_names={NAME: "unreadable entry"}) == [Untagged(NAME)]
+    assert store.inventory.skipped == {NAME: "unreadable entry"}
     _assert_name_not_found(store)
 
-    assert store.put_name(NAME, IMAGE.target) == [Tagged(_named(IMAGE.target))]
+    assert store.put_name(NAME, IMAGE.target) == [Tagged(_image_record(IMAGE.target))]
     assert store.inventory.skipped == {}
 
 
 # -- things that happen while a manifest is being read --
+# A read may go through containerd, so it can fail, and other greenlets can change the inventory meanwhile. These tests
+# pass `report_changes` a read function that makes such a thing happen.
 
 
 @pytest.fixture
 def store_with_unread_name(store: MinimalStore) -> MinimalStore:
     """The inventory has been told of a manifest and its name, but `report_changes` has not run yet."""
     store.set_files_unnoticed(IMAGE.blobs.values())
-    store.inventory.put_blob(IMAGE.digest, ContentInfo(1))
-    store.inventory.put_image(_named(IMAGE.target))
+    store.inventory.put_blob(IMAGE.digest, ContentInfo(ANY_SIZE))
+    store.inventory.put_image(_image_record(IMAGE.target))
     return store
 
 
-def test_a_manifest_that_can_not_be_read_now_is_read_at_the_next_report(store_with_unread_name: MinimalStore) -> None:
+def test_a_failed_read_is_repeated_at_the_next_report(store_with_unread_name: MinimalStore) -> None:
     store = store_with_unread_name
 
     def fail_to_read(_digest: Digest) -> bytes | None:
@@ -388,20 +409,20 @@ def test_a_manifest_that_can_not_be_read_now_is_read_at_the_next_report(store_wi
     assert store.inventory.images() == []
     assert store.inventory.skipped == {}
 
-    assert store.report_changes() == [Tagged(_named(IMAGE.target))]
+    assert store.report_changes() == [Tagged(_image_record(IMAGE.target))]
 
 
-def test_the_work_of_a_killed_greenlet_is_done_by_the_next_report(store_with_unread_name: MinimalStore) -> None:
+def test_the_next_report_finishes_the_work_of_a_killed_greenlet(store_with_unread_name: MinimalStore) -> None:
     def get_killed(_digest: Digest) -> bytes | None:
         raise GreenletExit
 
     with pytest.raises(GreenletExit):
         store_with_unread_name.inventory.report_changes(get_killed)
 
-    assert store_with_unread_name.report_changes() == [BlobAdded(IMAGE.digest), Tagged(_named(IMAGE.target))]
+    assert store_with_unread_name.report_changes() == [BlobAdded(IMAGE.digest), Tagged(_image_record(IMAGE.target))]
 
 
-def test_a_name_that_is_deleted_during_the_read_does_not_come_back(store_with_unread_name: MinimalStore) -> None:
+def test_a_name_deleted_during_the_read_stays_deleted(store_with_unread_name: MinimalStore) -> None:
     store = store_with_unread_name
 
     def delete_name_and_read(digest: Digest) -> bytes | None:
@@ -412,7 +433,8 @@ def test_a_name_that_is_deleted_during_the_read_does_not_come_back(store_with_un
     assert store.inventory.repositories(IMAGE.digest) == frozenset()
 
 
-def test_a_manifest_that_arrives_just_after_it_was_missed_is_included(store: MinimalStore) -> None:
+def test_a_manifest_that_arrives_just_after_its_read_is_read_again(store: MinimalStore) -> None:
+    """The inventory reads the manifests of an index in turn. The amd64 one arrives while the arm64 one is read."""
     store.put_blobs(INDEX.top, ARM_IMAGE.manifest)
     unannounced_files: list[Digest] = []
 
@@ -422,26 +444,29 @@ def test_a_manifest_that_arrives_just_after_it_was_missed_is_included(store: Min
             store.files[digest] = IMAGE.manifest.content
             unannounced_files.append(digest)
         elif unannounced_files:  # the inventory hears of it during the next read
-            store.inventory.put_blob(unannounced_files.pop(), ContentInfo(1))
+            store.inventory.put_blob(unannounced_files.pop(), ContentInfo(ANY_SIZE))
         return content
 
-    store.inventory.put_image(_named(INDEX.target))
+    store.inventory.put_image(_image_record(INDEX.target))
     store.report_changes(read_while_manifest_arrives)
 
+    # Only the amd64 manifest says that this layer belongs to the image.
     assert store.inventory.repositories(IMAGE.layers[0].digest) == {REPOSITORY}
 
 
-@pytest.mark.parametrize("is_name_shown", [False, True], ids=["the index", "a platform's manifest"])
-def test_a_known_manifest_for_which_a_read_finds_no_bytes_is_read_again_after_a_listing(
-    store: MinimalStore, is_name_shown: bool
+@pytest.mark.parametrize(
+    "is_index_readable", [pytest.param(False, id="the index"), pytest.param(True, id="a platform's manifest")]
+)
+def test_a_manifest_whose_file_was_missing_is_read_again_after_a_listing(
+    store: MinimalStore, is_index_readable: bool
 ) -> None:
     index = build_index({"linux/amd64": IMAGE})
-    named = _named(index.target)
-    without_bytes = IMAGE.digest if is_name_shown else index.digest
+    named = _image_record(index.target)
+    without_bytes = IMAGE.digest if is_index_readable else index.digest
     store.put_blobs(*index.blobs.values())
     store.inventory.put_image(named)
     store.report_changes(lambda digest: None if digest == without_bytes else store.files.get(digest))
-    assert store.inventory.images() == ([named] if is_name_shown else [])
+    assert store.inventory.images() == ([named] if is_index_readable else [])
 
     store.apply_listing([named])
 
@@ -451,6 +476,8 @@ def test_a_known_manifest_for_which_a_read_finds_no_bytes_is_read_again_after_a_
 
 
 # -- listings --
+# Events can get lost, so from time to time the store gives the inventory a *listing* of all blobs and names. A listing
+# takes a while, so a change that is recorded between its beginning and its end is newer than the listing.
 
 
 def test_a_listing_reports_new_and_deleted_content_once(store: MinimalStore) -> None:
@@ -458,7 +485,7 @@ def test_a_listing_reports_new_and_deleted_content_once(store: MinimalStore) -> 
     store.put_blobs(deleted)
     store.put_name("gone.test/x:1", deleted.descriptor)
     store.set_files_unnoticed(IMAGE.blobs.values())
-    new_name = _named(IMAGE.target, updated_at=1.0)
+    new_name = _image_record(IMAGE.target, updated_at=1.0)
 
     changes = store.apply_listing([new_name])
 
@@ -469,40 +496,41 @@ def test_a_listing_reports_new_and_deleted_content_once(store: MinimalStore) -> 
     assert store.inventory.skipped == {}
 
 
-def test_unusable_names_of_repeated_listings_are_logged_once_and_skipped_until_they_go(store: MinimalStore) -> None:
-    without_content = [_named(IMAGE.target)]
-    invalid_names = {"strange": "means nothing"}
+def test_repeated_listings_log_each_unusable_name_once(store: MinimalStore) -> None:
+    without_content = [_image_record(IMAGE.target)]
+    invalid_names = {"strange": "unreadable entry"}
 
     with capture_logs() as logs:
         assert store.apply_listing(without_content, invalid_names) == []
         assert store.apply_listing(without_content, invalid_names) == []
     assert [(entry["image"], entry["reason"]) for entry in logs] == [
-        ("strange", "means nothing"),
+        ("strange", "unreadable entry"),
         (NAME, f"its target {IMAGE.digest} is not in the store"),
     ]
 
-    assert store.apply_listing([]) == []
+    assert store.apply_listing(images=[]) == []
     assert store.inventory.skipped == {}
 
 
-def test_a_name_is_skipped_if_a_listing_has_its_old_target_but_not_its_new_one(store: MinimalStore) -> None:
+def test_a_listed_name_is_skipped_if_only_its_former_target_exists(store: MinimalStore) -> None:
     store.put_name(NAME, IMAGE.target)
     store.set_files_unnoticed([IMAGE.manifest])
 
-    store.apply_listing([_named(OTHER_IMAGE.target)])
+    store.apply_listing([_image_record(OTHER_IMAGE.target)])
 
     assert store.inventory.skipped == {NAME: f"its target {OTHER_IMAGE.digest} is not in the store"}
 
 
-def test_changes_during_a_listing_take_precedence_over_it(store: MinimalStore) -> None:
+def test_changes_during_a_listing_override_the_listing(store: MinimalStore) -> None:
     deleted_blob = TestBlob(b"deleted", media_type="")
     new_blob = TestBlob(b"landed", media_type="")
     store.put_blobs(deleted_blob, *OTHER_IMAGE.blobs.values())
     store.put_image("deleted.test/x:1", IMAGE)
     store.put_name(NAME, IMAGE.target)
     listed_blobs = store.list_files()
-    listed_images = [_named(IMAGE.target), _named(IMAGE.target, "deleted.test/x:1")]
+    listed_images = [_image_record(IMAGE.target), _image_record(IMAGE.target, "deleted.test/x:1")]
 
+    # The listing has seen the state above, and misses these five changes.
     store.inventory.begin_listing()
     store.drop_blob(deleted_blob.digest)
     store.inventory.drop_image("deleted.test/x:1")
@@ -566,7 +594,7 @@ class RandomChanges(RuleBasedStateMachine):
 
     @rule(name=ANY_NAME, new_target=ANY_TARGET)
     def put_name(self, name: str, new_target: Descriptor) -> None:
-        self.images[name] = _named(new_target, name)
+        self.images[name] = _image_record(new_target, name)
         self._record_reports(self.store.put_name(name, new_target))
 
     @rule(name=ANY_NAME)
@@ -599,7 +627,8 @@ class RandomChanges(RuleBasedStateMachine):
         assert {image.name: image for image in inventory.images()} == usable
         assert self.reported_targets == {name: image.target.digest for name, image in usable.items()}
 
-        # The inventory may remember the parts of a deleted manifest, because the content of a digest never changes.
+        # The inventory must know what the present manifests say. It may also remember what a deleted manifest said,
+        # because the content of a digest never changes.
         for digest in files:
             at_least = _repositories_with_blob(digest, usable.values(), files)
             at_most = _repositories_with_blob(digest, validly_named, _ALL_FILES)

@@ -1,7 +1,11 @@
-"""Tests for reading manifests, and for the *walk* that finds all parts of an image.
+"""Parsing manifests, and the *walk* that finds all *parts* of an image: the blobs that it consists of.
 
-A *manifest* lists a config and layers. An *index* lists manifests, usually one for each platform, of which a node often
-has only its own. Any tenant can push an image, so all of these may be invalid or hostile.
+An image is a small tree. An index lists manifests, usually one for each platform, and a manifest lists a config and
+layers. A node often has only the manifest of its own platform. The walk counts each listed blob as a part, present or
+not, but can descend only into the manifests that are present.
+
+Anybody who can start a pod can bring an image to the node, so a manifest may be invalid, huge, or lie about its parts.
+In a test image, `top` is the blob at the root of the tree, `target` is its descriptor, and `blobs` has all parts.
 """
 
 import json
@@ -56,7 +60,7 @@ def test_the_parts_of_a_manifest_are_itself_its_config_and_its_layers() -> None:
     assert list(parts.values()) == [AMD.target, AMD.config.descriptor, *(layer.descriptor for layer in AMD.layers)]
 
 
-def test_the_parts_of_an_index_are_all_manifests_and_the_parts_of_those_that_exist() -> None:
+def test_a_missing_manifest_is_a_part_but_its_layers_are_unknown() -> None:
     parts = _types_of_parts(TWO_PLATFORMS.top, AMD.manifest)
 
     assert parts.keys() == {TWO_PLATFORMS.digest, ARM.digest, *AMD.blobs}
@@ -82,7 +86,8 @@ def test_nested_indexes_are_followed_as_containerd_does(levels: int) -> None:
     assert _types_of_parts(image.top, *image.blobs.values()).keys() == image.blobs.keys()
 
 
-def test_an_attestation_of_buildkit_is_a_part_and_so_is_its_statement_if_it_can_be_read() -> None:
+def test_a_buildkit_attestation_is_walked_like_any_other_manifest() -> None:
+    """BuildKit adds a manifest for the platform "unknown/unknown", whose only layer describes the build."""
     statement = TestBlob(b'{"_type": "https://in-toto.io/Statement/v0.1"}', "application/vnd.in-toto+json")
     attestation = build_manifest(AMD.config, [statement])
     entry = attestation.as_json(
@@ -100,6 +105,7 @@ def test_an_attestation_of_buildkit_is_a_part_and_so_is_its_statement_if_it_can_
 
 
 def test_the_subject_of_an_attestation_is_not_its_part() -> None:
+    """The `subject` field points to the image that is attested, which is an image of its own."""
     config = TestBlob(b"{}", "application/vnd.oci.empty.v1+json")
     attestation = build_manifest(config, [], subject=AMD.top.as_json())
 
@@ -121,7 +127,7 @@ def test_dockers_lists_and_manifests_are_read_like_those_of_oci() -> None:
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
-def test_a_part_may_have_a_digest_of_any_algorithm_that_containerd_knows(algorithm: str) -> None:
+def test_parts_may_use_any_digest_algorithm_that_containerd_knows(algorithm: str) -> None:
     layer = Digest.of(b"layer", algorithm)
     manifest = _json_blob(config=CONFIG, layers=[{"digest": str(layer), "size": 5, "mediaType": OCI_LAYER}])
 
@@ -148,11 +154,12 @@ def test_no_further_manifest_is_read_once_an_image_has_too_many_parts() -> None:
 
     parts = _types_of_parts(index, *manifests)
 
+    # The walk has a budget, `MAX_IMAGE_WEIGHT`, which each entry of a manifest draws on. Two of these manifests fit.
     manifests_read = 2
-    assert len(parts) == 1 + len(manifests) + manifests_read * 1_000
+    assert len(parts) == 1 + len(manifests) + manifests_read * 1_000  # 1 is the index
 
 
-def test_an_invalid_manifest_in_an_index_is_a_part_and_hides_no_other() -> None:
+def test_an_invalid_manifest_in_an_index_does_not_end_the_walk() -> None:
     invalid = TestBlob(b"garbage", OCI_MANIFEST)
     index = _json_blob(manifests=[invalid.as_json(), AMD.top.as_json()])
 
@@ -168,6 +175,7 @@ def test_an_error_of_reading_reaches_the_caller() -> None:
 
 
 # -- media types --
+# A manifest need not state its type, so its fields decide. The type "" means that the blob is no valid manifest.
 
 
 @pytest.mark.parametrize(
@@ -201,13 +209,14 @@ def test_arbitrary_bytes_have_no_media_type(content: bytes) -> None:
     assert media_type_of(content) == ""
 
 
-def test_a_manifests_own_media_type_takes_precedence_over_the_one_in_the_index() -> None:
+def test_a_manifests_own_media_type_overrides_the_type_in_the_index() -> None:
     index = _json_blob(manifests=[AMD.manifest.as_json(mediaType="")])
 
     assert _types_of_parts(index, AMD.manifest)[AMD.digest] == OCI_MANIFEST
 
 
-def test_an_entry_of_an_index_is_not_read_if_its_type_is_no_manifests() -> None:
+def test_an_index_entry_with_an_unknown_type_is_not_read() -> None:
+    """If the walk had tried to read the blob as a manifest, its type would now be ""."""
     artifact = TestBlob(b"no JSON at all", "application/x-artifact")
     index = _json_blob(manifests=[artifact.as_json()])
 
@@ -215,7 +224,7 @@ def test_an_entry_of_an_index_is_not_read_if_its_type_is_no_manifests() -> None:
 
 
 def test_an_index_cannot_make_a_layer_a_manifest() -> None:
-    """A tenant's index lists another image's layer as a manifest. With that type, no peer would accept the layer."""
+    """A hostile index lists another image's layer as a manifest. Other nodes would refuse the layer with that type."""
     layer = TestBlob(b"layer", OCI_MANIFEST)
     index = _json_blob(manifests=[layer.as_json()])
 
@@ -308,7 +317,7 @@ def _index_without_platforms(*children: TestBlob) -> TestBlob:
     return TestBlob(json.dumps({"manifests": [child.as_json() for child in children]}).encode(), OCI_INDEX)
 
 
-def test_of_an_index_that_names_no_platforms_any_manifest_is_enough() -> None:
+def test_any_manifest_counts_in_an_index_without_platforms() -> None:
     inner = _index_without_platforms(AMD.manifest, ARM.manifest)
     outer = _index_without_platforms(inner)
 

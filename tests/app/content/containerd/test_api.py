@@ -1,4 +1,8 @@
-"""Tests for `ContainerdApi`, our gRPC client, without a containerd: its requests, and how it reads the responses."""
+"""`ContainerdApi`, our gRPC client for containerd: which calls it makes, and how it reads the responses.
+
+No containerd runs here. The fixture `api` is a client for the namespace "k8s.io" on a socket that does not exist, so
+each real call raises `StoreUnavailable`. A test that needs a response hands it to the client's private parts.
+"""
 
 import inspect
 import os
@@ -19,12 +23,15 @@ DIGEST = Digest.of(b"x")
 
 
 def test_the_only_calls_that_write_are_those_in_the_security_policy() -> None:
-    """SECURITY.md lists them. `Images/Update`, for one, can crash containerd."""
+    """SECURITY.md promises operators that we change containerd's state by these calls only.
+
+    A new call must be added there too. To find all calls, the test searches the source for their gRPC names.
+    """
     package = Path(inspect.getfile(ContainerdApi)).parent
     source_code = "".join(path.read_text() for path in package.glob("*.py"))
     reading_call = re.compile(r"/(Version|List\w*|Plugins|Get|Info|ImageFsInfo|Read|Subscribe|Status)$")
 
-    all_calls = re.findall(r'v1\.(\w+/\w+)"', source_code)
+    all_calls = re.findall(r'v1\.(\w+/\w+)"', source_code)  # "content.v1.Content/List" gives Content/List
 
     assert {call for call in all_calls if not reading_call.search(call)} == {
         "Content/Update",
@@ -38,11 +45,16 @@ def test_the_only_calls_that_write_are_those_in_the_security_policy() -> None:
     }
 
 
-def test_link_makes_no_call_if_it_has_no_label_to_change(api: ContainerdApi) -> None:
-    api.link(DIGEST)  # a call would fail, as the next one does
+def test_link_without_layers_makes_no_call(api: ContainerdApi) -> None:
+    """`link` sets labels on a manifest, which tell containerd's garbage collector which layers to keep.
 
+    containerd takes an update that names no label as the order to remove all labels, so we must never send one.
+    """
+    api.link(manifest=DIGEST)  # raises nothing, so it has not used the missing socket
+
+    # For comparison: with a layer whose labels are to be removed, `link` does make a call.
     with pytest.raises(StoreUnavailable):
-        api.link(DIGEST, forget=[DIGEST])
+        api.link(manifest=DIGEST, forget=[DIGEST])
 
 
 def _image_event(name: str, namespace: str = "k8s.io") -> pb.Envelope:
@@ -51,7 +63,8 @@ def _image_event(name: str, namespace: str = "k8s.io") -> pb.Envelope:
     return pb.Envelope(namespace=namespace, event=event)
 
 
-def test_events_give_the_names_of_our_images_but_no_image_ids(api: ContainerdApi) -> None:
+def test_events_of_other_namespaces_and_of_image_ids_are_ignored(api: ContainerdApi) -> None:
+    """Kubernetes also records each image under its id, "sha256:…", which is no name that a client could pull."""
     events = [
         _image_event("r.test/y:1", namespace="other"),
         _image_event("r.test/x:1"),
@@ -63,26 +76,31 @@ def test_events_give_the_names_of_our_images_but_no_image_ids(api: ContainerdApi
 
     assert next(names) == "r.test/x:1"
     assert next(names) == "r.test/y:1"
-    with pytest.raises(StoreUnavailable, match="ended"):
+    with pytest.raises(StoreUnavailable, match="ended"):  # a healthy containerd never ends the stream
         next(names)
 
 
 @pytest.mark.parametrize(
     ("started_s_ago", "expected_leases"),
     [
-        pytest.param(100, {"new"}, id="started between the two"),
-        pytest.param(-3600, {"old", "new"}, id="the clock was set back, which must not hide all"),
+        pytest.param(100, {"new"}, id="containerd started between the two leases"),
+        pytest.param(-3600, {"old", "new"}, id="the start is in the future"),
     ],
 )
 def test_leases_from_before_containerds_start_are_left_out(
     socket_path: Path, started_s_ago: int, expected_leases: set[str]
 ) -> None:
+    """A lease shows that a pull is running. One that is older than containerd's start was left behind by a crash.
+
+    If the clock has been set back, the start seems to be in the future. That must not hide the running pulls.
+    """
     now = int(time.time())
     response = pb.ListLeasesResponse()
     response.leases.add(id="old").created_at.seconds = now - 200
     response.leases.add(id="new").created_at.seconds = now - 1
     socket_path.touch()
-    os.utime(socket_path, (now, now - started_s_ago))  # the client takes the socket's time for that of the start
+    # containerd creates its socket when it starts, so the client reads the start from the socket's modification time.
+    os.utime(socket_path, (now, now - started_s_ago))
     api = ContainerdApi(socket_path, "k8s.io")
     api._connection.call = lambda *_: response
 
