@@ -1,9 +1,13 @@
 """A kubeadm cluster that reaches no registry, run with the commands of docs/how-to/air-gap.md ("the page").
 
-Images arrive as archives, which an operator imports on a node. Only the `IMPORTER` imports a workload's image, so the
-`PULLER` must get it from its peer. If several builds have the same tag, the mirrors choose the newest.
+In such a cluster, images arrive as archives, and an operator imports each archive on a node. Each node runs Rykte's
+*mirror*, which containerd asks for images, and which fetches them from the mirrors of other nodes. So one import should
+be enough: the tests import an image on the `IMPORTER`, and expect a pod on the `PULLER` to run it.
 
-The tests share one cluster with the installed chart. Each uses image names of its own. The tests that upgrade and
+The tests cut their shell commands out of the page by its headings, so a failure can also mean that the page is wrong. A
+comment or a docstring says what each such command does.
+
+The tests share one cluster with the installed chart, and each uses image names of its own. The tests that upgrade and
 uninstall Rykte come last, since they can't be undone without a registry.
 """
 
@@ -56,11 +60,12 @@ def run_as_root(node: Node, block: str, files: Mapping[str, bytes] | None = None
 
 
 def import_image(node: Node, name: str, image: TestImage) -> None:
+    """Import the image into the node's containerd from an archive, with the page's command."""
     (block,) = shell_blocks(PAGE, "Import an image")
     run_as_root(node, block, {"app.tar": build_archive({name: image})})
 
 
-def import_rykte(node: Node, built_image: BuiltImage, version: str) -> None:
+def import_rykte_version(node: Node, built_image: BuiltImage, version: str) -> None:
     """Import Rykte's image with a further layer on top, which only this version has."""
     layers = []
     with tarfile.open(built_image.archive) as archive:
@@ -69,6 +74,7 @@ def import_rykte(node: Node, built_image: BuiltImage, version: str) -> None:
             assert file is not None
             layers.append(TestBlob(file.read(), descriptor["mediaType"]))
 
+    # The config must list the new layer too. `built_image.config` is parsed anew each time, so we may change it.
     top = data_image(version.encode())
     config = built_image.config
     config["rootfs"]["diff_ids"] += json.loads(top.config.content)["rootfs"]["diff_ids"]
@@ -79,7 +85,11 @@ def import_rykte(node: Node, built_image: BuiltImage, version: str) -> None:
 
 
 class App:
-    """A workload with two builds for the same tag. It takes the place of the page's `registry.example/app:1`."""
+    """A workload that takes the place of the page's `registry.example/app:1`. `tag` is its whole image name.
+
+    It has two *builds*: different images for the same tag, created a month apart. If the nodes have both, no registry
+    can say which is right, so the mirrors choose the build that was created last.
+    """
 
     def __init__(self, repository: str) -> None:
         self._repository = repository
@@ -89,9 +99,11 @@ class App:
         self.new_build = self._build_on("2024-02-01")
 
     def page_blocks(self, heading: str) -> list[str]:
+        """Return the shell commands under this heading of the page, rewritten for this workload."""
         return shell_blocks(PAGE, heading, {"/app:1": f"/{self._repository}:1"})
 
     def import_and_pin(self, node: Node, build: TestImage) -> None:
+        """Import the build, and *pin* it: give it the label that keeps the kubelet from deleting an unused image."""
         import_image(node, self.tag, build)
         (pin,) = self.page_blocks("Pin an image")
         run_as_root(node, pin)
@@ -103,7 +115,7 @@ class App:
 
 
 def wait_until_tag_resolves(rykte: Release, node: str, tag: str, build: TestImage) -> None:
-    """Wait until the gossip has brought the news of an import to this node."""
+    """Wait until this node's mirror has heard of an import, and so would resolve the tag to this build."""
     wait_until(
         f"the mirror of {node} would choose {build.digest} for {tag}",
         lambda: rykte.ask_mirror(node, f"explain?image={tag}"),
@@ -132,6 +144,7 @@ def run_pod_and_read_digest(cluster: Cluster, node: str, tag: str) -> str:
 def cluster() -> Iterator[Cluster]:
     """A cluster whose nodes have the images of Kubernetes, and can get no others."""
     with Cluster((PULLER, IMPORTER), KUBEADM) as cluster:
+        # Unplug both registries: the one with the images of Kubernetes, and the one for workloads.
         cluster.system.namespace.cut()
         cluster.upstream.namespace.cut()
         yield cluster
@@ -144,11 +157,15 @@ def built_image(cluster: Cluster) -> BuiltImage:
 
 @pytest.fixture(scope="module")
 def rykte(cluster: Cluster, built_image: BuiltImage, original_certs_dirs: CertsDirs) -> Release:
-    """The release with `OLD_VERSION`, installed by the page's commands, which include `helm test`."""
-    for node in cluster.nodes.values():
-        import_rykte(node, built_image, OLD_VERSION)
+    """The Helm release with `OLD_VERSION`, installed by the page's commands, which include `helm test`.
 
-    # The nodes share the machine's disk, however full it is.
+    It depends on `original_certs_dirs` so that the nodes' files are recorded before the install changes them.
+    """
+    for node in cluster.nodes.values():
+        import_rykte_version(node, built_image, OLD_VERSION)
+
+    # By default, a mirror stops keeping layers when only 15 % of the disk is free. The nodes share this machine's disk,
+    # which may be fuller than that, so we lower the limit to 1 %.
     chart = f"{CHART} --set containerd.minFreeDisk=1"
     (install,) = shell_blocks(PAGE, "Install", {"TAG": OLD_VERSION, "CHART": chart})
     cluster.run_shell(install, directory=cluster.directory)
@@ -158,14 +175,13 @@ def rykte(cluster: Cluster, built_image: BuiltImage, original_certs_dirs: CertsD
     return release
 
 
-# --- The images of workloads
+# --- A workload's image that one node has imported runs on every node
 
 
-def test_a_pods_events_ask_for_an_import_after_which_the_image_runs_on_another_node(
-    cluster: Cluster, rykte: Release
-) -> None:
+def test_a_missing_image_runs_after_an_import_on_another_node(cluster: Cluster, rykte: Release) -> None:
     app = App("awaited")
 
+    # No node has the image yet, so the pod's events tell the operator to import it.
     cluster.run_pod("early", PULLER, app.tag)
     wait_for_pull_error(cluster, "early", "424 rykte: no node has delivered this tag; import the image")
     cluster.kubectl("delete", "pod/early")
@@ -175,13 +191,14 @@ def test_a_pods_events_ask_for_an_import_after_which_the_image_runs_on_another_n
     assert run_pod_and_read_digest(cluster, PULLER, app.tag) == str(app.old_build.digest)
 
 
-def test_the_pages_command_fetches_a_layer_that_a_copy_lacks(cluster: Cluster, rykte: Release) -> None:
+def test_the_pages_command_fetches_a_layer_that_a_node_has_lost(cluster: Cluster, rykte: Release) -> None:
     app = App("incomplete")
     bring_to_both_nodes(cluster, rykte, app, app.old_build)
     puller = cluster.nodes[PULLER]
     (layer,) = app.old_build.layers
     puller.ctr("content", "delete", str(layer.digest))
     wait_until("containerd has deleted the layer", lambda: not puller.has_blob(layer.digest), timeout_s=30)
+    # The first command checks the nodes' copies of the image. The second fetches what a node's copy lacks.
     check_copies, complete_copy = app.page_blocks("Check the copies")
 
     run_as_root(puller, complete_copy)
@@ -190,7 +207,7 @@ def test_the_pages_command_fetches_a_layer_that_a_copy_lacks(cluster: Cluster, r
     print(cluster.run_shell(check_copies))  # raises if a check fails
 
 
-def test_a_node_with_the_old_build_gets_the_new_build_of_the_tag(cluster: Cluster, rykte: Release) -> None:
+def test_a_newly_imported_build_replaces_the_old_build_on_another_node(cluster: Cluster, rykte: Release) -> None:
     app = App("replaced")
     bring_to_both_nodes(cluster, rykte, app, app.old_build)
 
@@ -198,6 +215,9 @@ def test_a_node_with_the_old_build_gets_the_new_build_of_the_tag(cluster: Cluste
 
     wait_until_tag_resolves(rykte, PULLER, app.tag, app.new_build)
     assert run_pod_and_read_digest(cluster, PULLER, app.tag) == str(app.new_build.digest)
+
+
+# --- Rollbacks and pins
 
 
 @pytest.fixture(scope="module")
@@ -220,29 +240,35 @@ def test_an_old_build_runs_only_under_a_tag_of_its_own(cluster: Cluster, rolled_
     app = rolled_back_app
 
     assert run_pod_and_read_digest(cluster, PULLER, app.rollback_tag) == str(app.old_build.digest)
-    # Under the usual tag, the old build loses even on the node that has just imported it.
+    # Under the usual tag, the newer build wins, even on the node that has just imported the old build.
     assert run_pod_and_read_digest(cluster, IMPORTER, app.tag) == str(app.new_build.digest)
 
 
-def test_the_kubelet_spares_only_an_image_that_is_pinned_as_the_page_says(
+def test_only_the_pages_pin_protects_an_image_from_the_kubelet(
     cluster: Cluster, rykte: Release, rolled_back_app: App
 ) -> None:
-    """The page pins a second name, because a pull with `Always` removes a pin on the image's own name."""
+    """A pull with the policy `Always` removes a pin on the image's own name, so the page pins a second name.
+
+    The fixture has pinned the app's new build in the page's way. The test compares it with two other images.
+    """
     app = rolled_back_app
     importer = cluster.nodes[IMPORTER]
     wait_until_tag_resolves(rykte, IMPORTER, app.tag, app.new_build)
 
+    # Import one image without a pin, and one with a pin on its own name.
     unpinned = "registry.example/unpinned:1"
     pinned_by_own_name = "registry.example/own-name:1"
     for name in (unpinned, pinned_by_own_name):
         import_image(importer, name, pause_image(name.encode()))
     importer.ctr("images", "label", pinned_by_own_name, "io.cri-containerd.pinned=pinned")
+
+    # Let a pod pull each pinned image with `Always`.
     for name in (app.tag, pinned_by_own_name):
         run_pod_and_read_digest(cluster, IMPORTER, name)
     # The kubelet removes ended containers only every minute, and keeps their images until then.
     wait_until_equal("the containers of the deleted pods", lambda: importer.container_ids("workload"), [], timeout_s=60)
 
-    # The old build has lost its pin to the new build, so the kubelet deletes it too.
+    # Let the kubelet delete what it may. That includes the app's old build, whose pin has moved to the new build.
     unprotected = {unpinned, pinned_by_own_name, app.rollback_tag}
     with importer.kubelet_deleting_unused_images():
         wait_until(
@@ -252,16 +278,21 @@ def test_the_kubelet_spares_only_an_image_that_is_pinned_as_the_page_says(
             timeout_s=30,
         )
 
+    # The new build still has its name and all its content.
     assert app.tag in importer.image_names()
     assert [digest for digest in app.new_build.blobs if not importer.has_blob(digest)] == []
 
 
 # --- Rykte's own upgrade and uninstall
+#
+# A node gets the new mirror's image only through its old mirror, which the upgrade stops. So the docs first let all
+# nodes pull that image (the *pre-pull*). Without that step, a node is *locked out*: it has no mirror, and can't get
+# one.
 
 
 def ensure_only_the_importer_has_the_new_version(cluster: Cluster, built_image: BuiltImage) -> None:
     if NEW_RYKTE_IMAGE not in cluster.nodes[IMPORTER].image_names():
-        import_rykte(cluster.nodes[IMPORTER], built_image, NEW_VERSION)
+        import_rykte_version(cluster.nodes[IMPORTER], built_image, NEW_VERSION)
     assert NEW_RYKTE_IMAGE not in cluster.nodes[PULLER].image_names(), "this test must run before the upgrade"
 
 
@@ -269,15 +300,15 @@ def pre_pull_and_upgrade_blocks() -> list[str]:
     return shell_blocks("docs/how-to/upgrade.md", "Upgrade", {"IMAGE": NEW_RYKTE_IMAGE, "TAG": NEW_VERSION})
 
 
-def test_an_upgrade_without_the_pre_pull_locks_a_node_out_until_the_rollback(
+def test_an_upgrade_without_pre_pull_locks_a_node_out_until_the_rollback(
     cluster: Cluster, rykte: Release, built_image: BuiltImage
 ) -> None:
-    """The upgrade stops a node's mirror, which is the only way for the node to get the new mirror's image."""
     ensure_only_the_importer_has_the_new_version(cluster, built_image)
     _pre_pull, upgrade = pre_pull_and_upgrade_blocks()
     (roll_back,) = shell_blocks(PAGE, "If a node is locked out")
 
     cluster.run_shell(upgrade)
+    # `kubectl rykte doctor` diagnoses the cluster. It must name the node, and advise the rollback.
     report = wait_until(
         "the doctor finds the locked-out node",
         lambda: cluster.kubectl_error("rykte", "doctor"),
@@ -291,7 +322,7 @@ def test_an_upgrade_without_the_pre_pull_locks_a_node_out_until_the_rollback(
     rykte.wait_until_ready()
 
 
-def test_an_upgrade_with_the_pre_pull_brings_the_new_version_to_each_node(
+def test_an_upgrade_with_pre_pull_brings_the_new_version_to_each_node(
     cluster: Cluster, rykte: Release, built_image: BuiltImage
 ) -> None:
     ensure_only_the_importer_has_the_new_version(cluster, built_image)

@@ -1,12 +1,16 @@
 """Nodes join a kubeadm cluster that has the chart with helm/values-autoscaled.yaml, while pods wait for them.
 
-With these values, the mirrors run in the host's network. A new node joins with the start-up taint, which keeps pods
-away until the node's mirror is ready. The two replicas of the *remover* (`rykte untaint`) then take the taint off. If
-the mirror does not get ready, they do so anyway, and report that in an Event `MirrorNotReady`.
+Each node runs Rykte's *mirror*, which gets images for containerd from the mirrors of other nodes, its *peers*. But on a
+new node, the waiting pods would start before the mirror, and so pull from the registry. To prevent that, the node joins
+with a start-up taint (`TAINT`). The *remover*, a Deployment with two replicas of `rykte untaint`, takes the taint off
+once the node's mirror is ready. If the mirror does not get ready, the remover gives up, takes the taint off anyway, and
+reports that in an Event `MirrorNotReady`.
 
-containerd has its default settings, so the initial nodes keep the layers of Kubernetes' own images. The tests share
-these two nodes, and the nodes that a test adds are deleted after it. A join takes long, so each test checks everything
-that one kind of join can show.
+The lab has two registries. `cluster.upstream` has the workloads' images, and `cluster.sent_bytes` counts what it has
+sent. `cluster.system` has the images of Kubernetes, and under the name `VENDOR_REGISTRY` also Rykte's own `IMAGE`.
+
+The tests share the nodes n1 and n2, and the nodes that a test adds are deleted after it. A join takes long, so each
+test checks everything that one kind of join can show.
 """
 
 import json
@@ -37,7 +41,7 @@ pytestmark = pytest.mark.timeout(900)  # the first test also waits for the clust
 INITIAL_NODES = ("n1", "n2")
 GOSSIP_PORT = 7946
 METRICS_PORT = 7951
-IMAGE_BYTES = 20 * MEBIBYTE
+WORKLOAD_LAYER_BYTES = 20 * MEBIBYTE
 #: A pod may have to wait for its node's join and for the removal of the taint.
 POD_TIMEOUT_S = 120
 
@@ -51,7 +55,11 @@ def run_config_path_script_on_all_nodes(cluster: Cluster) -> str:
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    """A cluster whose nodes got their `config_path` by the commands of the docs, while they ran."""
+    """A cluster whose running nodes got their `config_path` by the commands of the docs.
+
+    Without that setting, containerd reads no hosts.toml, and so never asks a mirror. Apart from that, containerd has
+    its defaults, so the nodes keep the layers of Kubernetes' own images and can serve them to a new node.
+    """
     with Cluster(INITIAL_NODES, Settings(config_path="")) as cluster:
         etcd_pid = cluster.nodes["n1"].run("pidof", "etcd")
 
@@ -64,7 +72,10 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def rykte(cluster: Cluster) -> Release:
-    """The release, installed and tested as the README says, and then upgraded. No test changes its values."""
+    """The Helm release, installed and tested as the README says, and then upgraded to the autoscaled values.
+
+    Only the last test changes it, by turning the mirrors off and on again.
+    """
     release = Release(cluster, build_image(cluster.directory))
     (install_and_test,) = shell_blocks("README.md", "Install it", LAB_VALUES_FOR_DOCS)
     output = cluster.run_shell(install_and_test)
@@ -82,7 +93,8 @@ def delete_added_nodes(cluster: Cluster) -> Iterator[None]:
 
 
 def push_image_held_by_n2(cluster: Cluster, rykte: Release, repository: str) -> PushedImage:
-    image = push_runnable_image(cluster, repository, IMAGE_BYTES)
+    """Push an image and let n2 pull it. Wait until n1 has heard that n2 has the image."""
+    image = push_runnable_image(cluster, repository, WORKLOAD_LAYER_BYTES)
     pull(cluster.nodes["n2"], image.name)
     rykte.wait_until_holder_is_known("n1", image.name)
     return image
@@ -106,14 +118,16 @@ def refusing_everybody(registry: Upstream, port: int) -> Iterator[None]:
         registry.namespace.restore_connectivity()
 
 
-# --- The initial nodes
+# --- Before any node joins: the set-up works, and the mirrors are safe in the host's network
+#
+# The autoscaled values put the mirrors into the host's network, where every pod can reach their ports.
 
 
-def test_the_loop_for_config_path_stops_at_the_first_node_that_fails(cluster: Cluster) -> None:
+def test_the_config_path_script_stops_at_the_first_failing_node(cluster: Cluster) -> None:
     config_file = cluster.nodes["n1"].root / "etc/containerd/config.toml"
     valid_config = config_file.read_text()
 
-    config_file.write_text(f"{valid_config}[")
+    config_file.write_text(f"{valid_config}[")  # no longer valid TOML
     try:
         output = run_config_path_script_on_all_nodes(cluster)
     finally:
@@ -122,7 +136,7 @@ def test_the_loop_for_config_path_stops_at_the_first_node_that_fails(cluster: Cl
     assert output.endswith("error: the edited file is not valid\nstopped at n1\n")
 
 
-def test_helm_test_inspects_each_node_and_pulls_through_a_mirror_in_the_hosts_network(rykte: Release) -> None:
+def test_helm_test_passes_with_mirrors_in_the_hosts_network(rykte: Release) -> None:
     output = rykte.helm_test()
 
     both_reports = f"^{len(INITIAL_NODES)} nodes inspected.*^The mirror delivered"
@@ -179,6 +193,7 @@ def test_a_mirror_in_the_hosts_network_refuses_pods_even_of_its_own_node(cluster
             f"{metrics_server}/livez",
             f"{metrics_server}/api/v1/images",
         )
+        # The pod gets neither the image nor the list of images. The liveness probe shows that it does reach the mirror.
         assert manifest == Response(401, body_bytes=0)
         assert layer == Response(401, body_bytes=0)
         assert liveness.status == 200
@@ -188,12 +203,16 @@ def test_a_mirror_in_the_hosts_network_refuses_pods_even_of_its_own_node(cluster
     assert image.name in json.dumps(rykte.ask_mirror("n2", "images"))
 
 
-# --- Nodes that join, and the start-up taint
+# --- The start-up taint holds pods back until the mirror is ready, but never for ever
+#
+# `cluster.add` only boots a machine, here with kubeadm's default settings (`KUBEADM`). `cluster.join` then makes it a
+# node. Pods that are created in between wait for the node, as they do for an autoscaler.
 
 
 def test_the_first_pods_of_two_new_nodes_get_their_images_from_peers(cluster: Cluster, rykte: Release) -> None:
+    # Each new node gets two pods: one with an image that n2 has, and one with an image that no node has.
     held = push_image_held_by_n2(cluster, rykte, "held")
-    new = push_runnable_image(cluster, "new", IMAGE_BYTES)
+    new = push_runnable_image(cluster, "new", WORKLOAD_LAYER_BYTES)
     held_bytes_before = cluster.sent_bytes(held.layer)
     settings_by_node = {"serial": KUBEADM, "parallel": Settings(kubelet={"serializeImagePulls": False})}
     for node, settings in settings_by_node.items():
@@ -223,6 +242,7 @@ def test_a_taint_that_returns_is_removed_whichever_replica_is_frozen(cluster: Cl
     def taint_keys_of_n2() -> list[str]:
         return [taint["key"] for taint in cluster.api.get(f"{CORE}/nodes/n2")["spec"].get("taints", ())]
 
+    # While one replica is frozen, only the other can remove the taint.
     for remover in removers:
         container_id = remover["status"]["containerStatuses"][0]["containerID"].removeprefix("containerd://")
         with cluster.nodes[remover["spec"]["nodeName"]].container_frozen(container_id):
@@ -231,10 +251,11 @@ def test_a_taint_that_returns_is_removed_whichever_replica_is_frozen(cluster: Cl
                 "n2 has lost the taint", taint_keys_of_n2, satisfies=lambda keys: TAINT not in keys, timeout_s=30
             )
 
+    # The taint went because the mirror was ready, and not because the remover gave up.
     assert mirror_not_ready_events(cluster, "n2") == []
 
 
-def assert_plugin_names_the_stuck_node(cluster: Cluster, command: str) -> None:
+def assert_kubectl_rykte_names_the_stuck_node(cluster: Cluster, command: str) -> None:
     error = wait_until(
         f"`kubectl rykte {command}` fails because a mirror lacks its image",
         lambda: cluster.kubectl_error("rykte", command),
@@ -244,30 +265,32 @@ def assert_plugin_names_the_stuck_node(cluster: Cluster, command: str) -> None:
     assert re.search(r"exit 1: .*stuck", error, re.DOTALL), error
 
 
-def test_a_node_whose_mirror_cannot_start_is_reported_and_still_runs_its_pods(cluster: Cluster, rykte: Release) -> None:
-    # The new node resolves the registry of Rykte's image to itself, so it can't pull that image.
+def test_a_node_whose_mirror_cannot_start_still_runs_its_pods(cluster: Cluster, rykte: Release) -> None:
+    # Step 1: the node `stuck` joins. Its /etc/hosts misleads it about `VENDOR_REGISTRY`, so it can't pull Rykte's
+    # image.
     image = push_image_held_by_n2(cluster, rykte, "early")
     hosts_file = cluster.add("stuck", KUBEADM).root / "etc/hosts"
     usual_hosts = hosts_file.read_text()
     hosts_file.write_text(f"{usual_hosts}127.0.0.1 {VENDOR_REGISTRY}\n")
+    # The toleration lets the pod survive the taint of step 2.
     cluster.run_pod("early", "stuck", image.name, tolerations=[{"key": "reserved", "operator": "Exists"}])
     cluster.join("stuck", taints=[TAINT])
 
-    # All checks fail. The taint `reserved` keeps the pod of `helm test` off the node: that pod has Rykte's image too,
-    # and would fail there without a report.
-    assert_plugin_names_the_stuck_node(cluster, "status")
-    assert_plugin_names_the_stuck_node(cluster, "doctor")
+    # Step 2: `status`, `doctor` and `helm test` all report the problem. The pod of `helm test` has Rykte's image too,
+    # and could not start on this node. So the taint `reserved` keeps it away.
+    assert_kubectl_rykte_names_the_stuck_node(cluster, "status")
+    assert_kubectl_rykte_names_the_stuck_node(cluster, "doctor")
     cluster.kubectl("taint", "node", "stuck", "reserved:NoExecute")
     with pytest.raises(CommandFailed, match="the DaemonSet has 3 nodes, but only 2 responded"):
         rykte.helm_test()
     cluster.kubectl("taint", "node", "stuck", "reserved-")
 
-    # The remover gives up on the mirror, and the pod gets its image from the registry.
+    # Step 3: the remover gives up on the mirror, and the pod gets its image from the registry.
     cluster.wait_for_pod("early", POD_TIMEOUT_S)
     (event,) = mirror_not_ready_events(cluster, "stuck")
     assert "2 pulls of the mirror's image have failed" in event["message"]
 
-    # When the mirror runs at last, `pulls` explains why it has not seen the pod's pull.
+    # Step 4: the mirror runs at last, and `kubectl rykte pulls` explains why it has not seen the pod's pull.
     hosts_file.write_text(usual_hosts)
     rykte.kubectl("delete", "pods", "--field-selector=spec.nodeName=stuck")  # ends the kubelet's back-off
     wait_for_mirror_on(rykte, "stuck")
@@ -275,13 +298,14 @@ def test_a_node_whose_mirror_cannot_start_is_reported_and_still_runs_its_pods(cl
         cluster.kubectl("rykte", "pulls", "pod/early", "--namespace=default")
 
 
-def test_a_new_nodes_first_pod_starts_at_the_first_attempt_while_its_registry_is_down(
-    cluster: Cluster, rykte: Release
-) -> None:
+# --- A node can join while registries are down
+
+
+def test_in_an_outage_a_new_nodes_first_pod_needs_no_retry(cluster: Cluster, rykte: Release) -> None:
     image = push_image_held_by_n2(cluster, rykte, "outage")
     cluster.add("late", KUBEADM)
 
-    # Rykte's own image comes from the system's registry, which stays up.
+    # Rykte's own image comes from `cluster.system`, which stays up.
     with refusing_everybody(cluster.upstream, UPSTREAM_PORT):
         cluster.run_pod("outage", "late", image.name)
         cluster.join("late", taints=[TAINT])
@@ -291,9 +315,13 @@ def test_a_new_nodes_first_pod_starts_at_the_first_attempt_while_its_registry_is
 
 
 def test_a_blank_node_boots_from_its_peers_while_all_registries_are_down(cluster: Cluster, rykte: Release) -> None:
-    """The docs' script points the node's hosts.toml at the mirrors of other nodes, until its own mirror takes over."""
+    """A blank node has no images, not even its mirror's. So a script in the docs points its hosts.toml at peers.
+
+    Once the node's own mirror runs, it must replace these entries.
+    """
     image = push_image_held_by_n2(cluster, rykte, "seeded")
     peers = [cluster.nodes[name].namespace.address for name in INITIAL_NODES]
+    # The script's example addresses and registry give way to the lab's.
     placeholders = {
         "10.0.0.11": peers[0],
         "10.0.0.12": peers[1],
@@ -319,10 +347,11 @@ def test_a_blank_node_boots_from_its_peers_while_all_registries_are_down(cluster
     assert "3 nodes inspected" in report
 
 
-def test_while_the_mirrors_are_off_a_node_loses_its_taint_and_the_plugin_says_how_to_turn_them_on(
-    cluster: Cluster, rykte: Release
-) -> None:
-    image = push_runnable_image(cluster, "off", IMAGE_BYTES)
+# --- Rykte is turned off
+
+
+def test_a_node_loses_its_taint_while_the_mirrors_are_turned_off(cluster: Cluster, rykte: Release) -> None:
+    image = push_runnable_image(cluster, "off", WORKLOAD_LAYER_BYTES)
     rykte.turn_off()
 
     # The remover gives up a minute after a node has become Ready. n2 is that old, so the test need not wait.
@@ -331,6 +360,7 @@ def test_while_the_mirrors_are_off_a_node_loses_its_taint_and_the_plugin_says_ho
     cluster.wait_for_pod("off", POD_TIMEOUT_S)
     assert cluster.sent_bytes(image.layer) == len(image.layer.content)
 
+    # `status` prints a command that turns the mirrors on again, and that command works.
     with pytest.raises(CommandFailed, match="Rykte is turned off") as failure:
         cluster.kubectl("rykte", "status")
     _, _, turn_on_command = str(failure.value).partition("To turn it on, run: ")

@@ -1,13 +1,15 @@
 """Checks the table of outages in docs/explanation/tags.md, with real pods and the chart on a cluster with two nodes.
 
-A row of that table is an incident of a registry, and a column is a setting of the chart. A cell says what becomes of a
-new pod whose image another node has: it "starts", it starts "on retry", it "fails", and so on.
+When a registry fails, Rykte's *mirror* on a node can give containerd an image that another node has. But it must not
+override a registry that refuses a pull on purpose. The table says where that line is. A row is an *incident* of a
+registry, such as a 503 for everybody, and a column is a setting of the chart. A cell says what becomes of a new pod: it
+"starts", it starts "on retry", it "fails", and so on. The test reads its expected results from these cells.
 
-Each incident has a registry of its own, so all of them happen at once. Each column has a repository in that registry,
-and the chart's values select it by its name. The `HOLDER` has all images, and the `PULLER` runs one pod for each cell.
+The node `HOLDER` pulls all images while the registries work. Then the incidents begin, and the node `PULLER` runs one
+pod for each cell. Each incident has a registry of its own, so all of them happen at once.
 
-All tags move when the incidents begin. So a pod that starts with the holder's image has got it from the cluster, and
-not from a registry that works by mistake.
+All tags move when the incidents begin. So a pod that starts with the old image has got it from the holder, and not from
+a registry that works by mistake.
 """
 
 import re
@@ -39,6 +41,8 @@ pytestmark = pytest.mark.timeout(900)  # includes the cluster, the image and the
 HOLDER = "n1"
 PULLER = "n2"
 
+#: Each registry has one repository for each column. `CHART_VALUES` applies the column's setting to that repository:
+#: `staleTags` allows an old image after more kinds of failure, and `immutableTags` declares that a tag never moves.
 REPOSITORY_BY_COLUMN = {"Default": "default", "`staleTags`": "stale", "`immutableTags`": "immutable"}
 CHART_VALUES = {"staleTags": "/stale:", "immutableTags": "/immutable:"}
 #: The puller pulls this from each registry in advance, since a node's first pull from a registry costs an attempt.
@@ -50,6 +54,9 @@ MAX_ATTEMPTS = 3
 HOSTS_CACHE_S = 5
 FIRST_REGISTRY_PORT = 6000
 
+#: The keys are the first cells of the table's rows, word for word. By default, an incident's registry is private, and
+#: the pod has the right secret. `status_behind_login` is what a client gets after it has logged in. Each failed attempt
+#: of the pod must match `error_pattern`.
 INCIDENTS_BY_ROW = {
     "The registry or its token service (which checks logins) responds 5xx to everybody": [
         Incident("server-error", status=503),
@@ -79,7 +86,7 @@ INCIDENTS_BY_ROW = {
         Incident("good-secret", token_status=401, error_pattern="401 Unauthorized")
     ],
     "Any outage of a registry that is named `localhost` or `127.0.0.1`, as with Zarf": [
-        # The mirror does not check such a registry, so its hint can't name the cause.
+        # The mirror does not check such a registry, so its part of the pod's error can't name the cause.
         Incident(host, is_listening=False, error_pattern=f"fell back to {host}")
         for host in LOOPBACK_HOSTS
     ],
@@ -99,8 +106,11 @@ SIMULATED_ROWS = {
 SYNONYMS = {"refused": "fails", "refused (conditions)": "fails", "old image": "starts"}
 
 
+# --- The table in the docs
+
+
 def read_table() -> dict[str, list[str]]:
-    """Return the other cells of each line of the table by its first cell, without links and emphasis."""
+    """Return the table as {first cell: [other cells]}, including its header, and without links and emphasis."""
     page = (ROOT / "docs/explanation/tags.md").read_text()
     section = page.partition("\n## Outages\n")[2].partition("\n## ")[0]
     without_links = re.sub(r"\[(.*?)]\(.*?\)", r"\1", section)
@@ -111,7 +121,7 @@ def read_table() -> dict[str, list[str]]:
     return {first_cell: other_cells for first_cell, *other_cells in (header, *rows)}
 
 
-def test_the_table_has_just_the_rows_and_columns_of_this_file() -> None:
+def test_this_file_covers_each_row_and_column_of_the_table() -> None:
     """So nobody can add a promise to the table without a test."""
     table = read_table()
 
@@ -120,10 +130,10 @@ def test_the_table_has_just_the_rows_and_columns_of_this_file() -> None:
     assert {row: table[row] for row in SIMULATED_ROWS} == SIMULATED_ROWS
 
 
-# --- Before the incidents
+# --- Before the incidents: all registries work, and the holder pulls the images
 
 
-def let_nodes_resolve(cluster: Cluster, registries: list[IncidentRegistry]) -> None:
+def set_resolvable_registries(cluster: Cluster, registries: list[IncidentRegistry]) -> None:
     """Write just these registries into each node's /etc/hosts. The DNS server knows none of them."""
     address = cluster.system.namespace.address
     records = [f"{address} {registry.host}\n" for registry in registries if not registry.is_on_loopback]
@@ -138,7 +148,7 @@ def cluster() -> Iterator[Cluster]:
     settings = replace(EKS, kubelet={**EKS.kubelet, "registryPullQPS": 0})
     with Cluster((HOLDER, PULLER), settings) as cluster:
         yield cluster
-    assert leftovers.remains(cluster.name) == {}
+    assert leftovers.remains(cluster.name) == {}  # the cluster has left nothing on this machine
 
 
 @pytest.fixture
@@ -160,7 +170,7 @@ def registries(cluster: Cluster) -> Iterator[list[IncidentRegistry]]:
                     registry.listen_in(node.namespace)
             else:
                 registry.listen_in(cluster.system.namespace)
-        let_nodes_resolve(cluster, registries)
+        set_resolvable_registries(cluster, registries)
         yield registries
     finally:
         for registry in registries:
@@ -189,7 +199,7 @@ def pull_before_the_incidents(cluster: Cluster, rykte: Release, registries: list
             wait_for_hosts_toml(puller, registry.name, timeout_s=60)
 
 
-# --- The pods
+# --- During the incidents: a pod for each cell, whose events show what has become of it
 
 
 def pod_name(registry: IncidentRegistry, repository: str) -> str:
@@ -243,7 +253,10 @@ def read_pull_history(cluster: Cluster, pod: str) -> PullHistory:
 
 
 def wait_for_outcome(cluster: Cluster, registry: IncidentRegistry, repository: str) -> str:
-    """Wait until a cell's pod runs or keeps failing. Return what has become of it, in the words of the table."""
+    """Wait until a cell's pod runs or keeps failing. Return what has become of it, in the words of the table.
+
+    Also asserts that each failed attempt has the error that the incident should cause.
+    """
     pod = pod_name(registry, repository)
     history = wait_until(
         f"the pod {pod} has its image, or has failed {MAX_ATTEMPTS} times",
@@ -257,14 +270,18 @@ def wait_for_outcome(cluster: Cluster, registry: IncidentRegistry, repository: s
     if not history.successes:
         return "fails"
 
+    # The pod has got an image. The table's word depends on which image that is, and on the way to it.
     cluster.wait_for_pod(pod)
     digest = running_digest(cluster.pod_status(pod))
-    builds = {str(registry.old_images[repository].digest): "old", str(registry.new_images[repository].digest): "new"}
+    age_by_digest = {
+        str(registry.old_images[repository].digest): "old",
+        str(registry.new_images[repository].digest): "new",
+    }
     # A limit in seconds would fail on a busy machine. So "after 1 min" only means that containerd had to give up on a
     # request that hung, while the output shows the time.
     has_hung = repository in registry.hanging_repositories
 
-    start = {"image": builds[digest], "failed attempts": history.failed_attempts, "has hung": has_hung}
+    start = {"image": age_by_digest[digest], "failed attempts": history.failed_attempts, "has hung": has_hung}
     match start:
         case {"image": "old", "failed attempts": 0, "has hung": False}:
             return "starts"
@@ -293,7 +310,8 @@ def test_each_pod_starts_or_fails_as_its_cell_says(cluster: Cluster, registries:
     rykte.install(CHART_VALUES)
     pull_before_the_incidents(cluster, rykte, registries)
 
-    let_nodes_resolve(cluster, [registry for registry in registries if registry.incident.has_dns_record])
+    # One incident is a lost DNS record, so its registry is now left out of /etc/hosts.
+    set_resolvable_registries(cluster, [registry for registry in registries if registry.incident.has_dns_record])
     for registry in registries:
         registry.begin_incident()
         start_a_pod_for_each_column(cluster, registry)

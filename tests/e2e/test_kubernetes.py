@@ -1,11 +1,12 @@
-"""Rykte's clients of the API server, with a real server but without a cluster. The unit tests use a fake.
+"""Rykte's clients of the API server, with a real server but without a cluster.
 
-- `app/bootstrap/lease.py`: mirrors compete for a Lease. Its holder, the *leader*, writes its address into the Lease,
-  and the others join the gossip through that address.
-- `app/kubernetes/api.py` and `zone.py`: tokens, errors, and a node's zone.
-- `rykte untaint`, the *remover*, which takes the start-up taint off a node once the node's mirror is ready.
+The unit tests use a fake API server, which could be wrong about conflicts, permissions or watches. So these tests run
+the same code against a real one. Rykte needs the API server for three things, each of which has a section here: its
+processes on the nodes, the *mirrors*, find each other through a Lease; a mirror reads its node's zone; and `rykte
+untaint` takes a taint off new nodes.
 
-The tests share one server, and each uses a namespace or Nodes of its own.
+The tests share one server, and each uses a namespace or Nodes of its own. `server.create_account(NAMESPACE, NAME,
+*RULES)` creates the namespace and a service account with these RBAC rules, and returns the directory with its token.
 """
 
 import os
@@ -68,7 +69,10 @@ def read_lease_spec(server: ApiServer, namespace: str) -> dict[str, Any]:
     return server.request("GET", lease_path(namespace, "rykte"))["spec"]
 
 
-# --- Elections
+# --- Mirrors find each other through a Lease (`app/bootstrap/lease.py`)
+#
+# Mirrors exchange news directly, by *gossip*, but a new mirror needs the address of one other to begin. So the mirrors
+# compete for a Lease. The winner, the *leader*, writes its address into the Lease, and the others join through it.
 
 
 class DisconnectableApi:
@@ -118,7 +122,7 @@ class Candidate:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.crash()
+        self.crash()  # the test is over, so the Lease need not be given up
 
     def __repr__(self) -> str:
         return self.name
@@ -127,6 +131,7 @@ class Candidate:
         return self._election.is_holder
 
     def member_names(self) -> set[str]:
+        """Return the mirrors that this candidate knows as part of the gossip, including itself."""
         return {member.name for member in self._engine.members() if member.state.takes_part}
 
     def leave(self) -> None:
@@ -145,7 +150,7 @@ def names_of(candidates: list[Candidate]) -> set[str]:
 
 
 @contextmanager
-def three_joined_candidates(server: ApiServer, namespace: str) -> Iterator[list[Candidate]]:
+def three_candidates_in_namespace(server: ApiServer, namespace: str) -> Iterator[list[Candidate]]:
     """Start three candidates at the same time, and wait until each of them sees all three."""
     account = server.create_account(namespace, "rykte", *LEASE_RULES)
     candidates = [Candidate(f"{namespace}-{number}", server, account, namespace) for number in range(3)]
@@ -162,6 +167,7 @@ def three_joined_candidates(server: ApiServer, namespace: str) -> Iterator[list[
 
 
 def wait_for_single_leader(candidates: list[Candidate]) -> Candidate:
+    """Wait until a candidate leads. Fails if several do."""
     (leader,) = strict_wait_until(
         f"one of {candidates} leads",
         lambda: [candidate for candidate in candidates if candidate.is_leader()],
@@ -178,17 +184,17 @@ def wait_for_successor(candidates: list[Candidate], old_leader: Candidate) -> Ca
 
 
 def test_mirrors_that_start_together_elect_one_leader_and_form_one_cluster(server: ApiServer) -> None:
-    with three_joined_candidates(server, "found") as candidates:
+    with three_candidates_in_namespace(server, "found") as candidates:
         leader = wait_for_single_leader(candidates)
         lease = read_lease_spec(server, "found")
 
     assert lease["holderIdentity"] == leader.identity
     assert lease["leaseDurationSeconds"] == LEASE_DURATION_S
-    assert lease["leaseTransitions"] == 0
+    assert lease["leaseTransitions"] == 0  # the Lease has never changed hands
 
 
 def test_after_the_leaders_crash_a_new_mirror_joins_through_the_successor(server: ApiServer) -> None:
-    with three_joined_candidates(server, "lost") as candidates:
+    with three_candidates_in_namespace(server, "lost") as candidates:
         leader = wait_for_single_leader(candidates)
 
         leader.crash()
@@ -203,7 +209,7 @@ def test_after_the_leaders_crash_a_new_mirror_joins_through_the_successor(server
 
 
 def test_a_leader_that_leaves_gives_up_its_lease_at_once(server: ApiServer) -> None:
-    with three_joined_candidates(server, "left") as candidates:
+    with three_candidates_in_namespace(server, "left") as candidates:
         leader = wait_for_single_leader(candidates)
 
         leader.leave()
@@ -215,8 +221,8 @@ def test_a_leader_that_leaves_gives_up_its_lease_at_once(server: ApiServer) -> N
         assert lease["leaseTransitions"] == 1
 
 
-def test_an_outage_longer_than_the_lease_changes_neither_the_members_nor_the_leader(server: ApiServer) -> None:
-    with three_joined_candidates(server, "away") as candidates:
+def test_members_and_leader_survive_an_outage_longer_than_the_lease(server: ApiServer) -> None:
+    with three_candidates_in_namespace(server, "away") as candidates:
         leader = wait_for_single_leader(candidates)
 
         server.stop()
@@ -235,7 +241,7 @@ def test_an_outage_longer_than_the_lease_changes_neither_the_members_nor_the_lea
         assert read_lease_spec(server, "away")["leaseTransitions"] == 0
 
 
-def test_the_log_names_a_missing_rule_and_the_mirror_goes_on_once_the_rule_exists(server: ApiServer) -> None:
+def test_a_missing_rbac_rule_is_logged_until_the_rule_is_added(server: ApiServer) -> None:
     account_without_rules = server.create_account("rights", "rykte")
 
     with capture_logs() as lines, Candidate("rights-0", server, account_without_rules, "rights") as candidate:
@@ -252,7 +258,7 @@ def test_the_log_names_a_missing_rule_and_the_mirror_goes_on_once_the_rule_exist
         strict_wait_until("the candidate leads", candidate.is_leader, timeout_s=TIMEOUT_S)
 
 
-# --- The client
+# --- The client (`app/kubernetes/api.py` and `zone.py`) copes with the real server's tokens and errors
 
 
 def test_after_an_invalid_token_the_next_request_reads_the_file_again(server: ApiServer) -> None:
@@ -319,15 +325,20 @@ def test_the_right_to_get_nodes_is_enough_to_read_the_zone(server: ApiServer) ->
     poller.stop()
 
 
-# --- The remover
+# --- `rykte untaint`, the *remover*
+#
+# A new node has a start-up taint, so that no pod pulls an image before the node's mirror is ready. The remover takes
+# the taint off when the mirror's pod is ready. If that takes too long, it does so anyway, and creates an Event.
 
 START_UP_TAINT = {"key": "rykte.test/not-ready", "effect": "NoSchedule"}
 OTHER_TAINT = {"key": "other", "effect": "NoSchedule"}
+#: The remover does not give up on a mirror while a test runs.
+ENDLESS_TIMEOUT_S = 3600
 READY_STATUS = {"conditions": [{"type": "Ready", "status": "True"}]}
 
 
 class NodePool:
-    """Nodes with the start-up taint, the pods on them, and replicas of the remover. All pods are in `pool`."""
+    """Nodes with the start-up taint, the pods on them, and replicas of the remover. The namespace is `pool`."""
 
     def __init__(self, server: ApiServer) -> None:
         self._server = server
@@ -404,10 +415,14 @@ def pool(server: ApiServer) -> NodePool:
 def test_only_a_node_with_a_ready_mirror_loses_the_taint(server: ApiServer, pool: NodePool) -> None:
     for name in ("early", "late", "no-mirror"):
         pool.add_node(name)
+    # The remover takes only pods with the label `role=mirror` for mirrors.
     pool.add_ready_pod("no-mirror", role="other")
     pool.add_ready_pod("early", role="mirror")
 
-    with pool.running_remover(timeout_s=3600) as first_replica, pool.running_remover(timeout_s=3600) as second_replica:
+    with (
+        pool.running_remover(timeout_s=ENDLESS_TIMEOUT_S) as first_replica,
+        pool.running_remover(timeout_s=ENDLESS_TIMEOUT_S) as second_replica,
+    ):
         # A mirror can be ready before the removers start, or afterwards.
         pool.wait_until_untainted("early")
         assert pool.start_up_taints_of("late")
@@ -432,7 +447,7 @@ def test_only_a_node_with_a_ready_mirror_loses_the_taint(server: ApiServer, pool
     assert {"early", "late", "no-mirror"}.isdisjoint(pool.nodes_of_timeout_events())
 
 
-def test_at_the_timeout_a_node_loses_the_taint_and_gets_one_event_from_two_replicas(pool: NodePool) -> None:
+def test_two_replicas_report_each_nodes_timeout_in_a_single_event(pool: NodePool) -> None:
     # Both replicas act at the same moment. With ten nodes, they are likely to collide.
     names = [f"stuck-{number}" for number in range(10)]
 

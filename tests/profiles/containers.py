@@ -21,7 +21,8 @@ Access = Literal["ro", "rw"]
 
 #: The parts of this machine that programs need.
 _SYSTEM_DIRECTORIES = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/proc", "/sys", "/dev")
-#: Its arguments are the new root directory, `ro` or `rw` for it, and a command. ROOT.fstab lists the mounts.
+#: The arguments are the new root directory, `ro` or `rw` for it, and a command. The file `$root.fstab` lists the
+#: mounts.
 _CHROOT_SCRIPT = """
 root=$1 access=$2
 shift 2
@@ -42,9 +43,11 @@ def chroot_prefix(root: Path, *, root_access: Access, mounts: Mapping[str, Mount
 
     The command sees the machine's programs, Python, this checkout, and the `mounts` at their paths. `programs` comes
     first in its PATH. The prefix ends with `env -i`, so words such as NAME=VALUE before the command set its variables.
+
+    Also writes the list of mounts to a file beside `root`.
     """
     python_installation = PYTHON.resolve().parents[1]
-    all_mounts = {"/": Mount(root, "rw")}
+    all_mounts = {"/": Mount(root, "rw")}  # the script applies `root_access` after the other mounts
     for directory in (*_SYSTEM_DIRECTORIES, python_installation, sys.prefix, CHECKOUT, programs):
         if Path(directory).exists():
             all_mounts[str(directory)] = Mount(Path(directory), "ro")
@@ -58,11 +61,15 @@ def chroot_prefix(root: Path, *, root_access: Access, mounts: Mapping[str, Mount
             for path, mount in sorted(all_mounts.items())
         )
     )
+    # The second "sh" becomes the script's `$0`.
     return ["sh", "-ec", _CHROOT_SCRIPT, "sh", str(root), root_access, "env", "-i", f"PATH={programs}:{os.defpath}"]
 
 
 def container_command(node: Node, pod: Spec, container: Spec, root: Path, volumes: Mapping[str, Path]) -> list[str]:
-    """Return the command that runs a container in `root`. `volumes` has the directory of each volume of the pod."""
+    """Return the command that runs a container in `root`. `volumes` has the directory of each volume of the pod.
+
+    The command mounts directories, so the caller must run it in a mount namespace of its own.
+    """
     mounts = {}
     for volume_mount in container["volumeMounts"]:
         access: Access = "ro" if volume_mount.get("readOnly") else "rw"
@@ -85,7 +92,7 @@ def container_command(node: Node, pod: Spec, container: Spec, root: Path, volume
 
 
 def container_environment(node: Node, container: Spec) -> dict[str, str]:
-    """Return the variables of a container's spec on this node. Those that come from the pod's labels are empty."""
+    """Return the variables of a container's spec on this node. Unknown fields, such as labels, are empty."""
     address = node.namespace.address
     pod_fields = {"spec.nodeName": node.name, "status.podIP": address, "status.hostIP": address}
 

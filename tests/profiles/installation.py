@@ -1,9 +1,12 @@
 """Installs the chart on two nodes that look like those of one Kubernetes distribution, but without Kubernetes.
 
-A *profile* in `lab/profiles` has the distribution's files, such as containerd's configuration and its hosts.toml files.
-Each node gets a root directory with these files, and its containerd runs in that directory, so all paths are the real
-ones. `Installation` plays the parts of Helm and the kubelet: it renders the chart, creates the volumes, and starts the
-containers (`containers.py`). They use their node's network.
+We can't boot each distribution in a test. But what matters to Rykte is mostly a node's files, such as containerd's
+configuration and its hosts.toml files. A *profile* in `lab/profiles` has these files for one distribution. Each node
+gets a root directory with them, and its containerd runs in that directory, so all paths are the real ones.
+
+`Installation` plays the parts of Helm and the kubelet: it renders the chart, creates the volumes, and starts the
+containers (`containers.py`) in their node's network. The main container is the *mirror*, which containerd asks for
+images before it asks a registry.
 """
 
 import shutil
@@ -28,17 +31,20 @@ from lab.waiting import wait_until
 from tests.file_snapshots import FileState, snapshot_files
 from tests.profiles.containers import Spec, chroot_prefix, container_command
 
-# Both registries serve the images that a test pushes to the lab's registry, `upstream`.
-#: Needs no settings on a node.
+#: A registry that needs no settings on a node, like Docker Hub.
 PUBLIC_REGISTRY = "public.test"
 PUBLIC_PORT = 443
-#: Needs a login, and has a CA of its own. A profile has the files for that.
 COMPANY_PORT = 5443
+#: A registry that needs a login, and has a CA of its own. A profile has the files that make a node trust this CA.
 COMPANY_REGISTRY = f"company.test:{COMPANY_PORT}"
 
 
 class Installation(Lab):
-    """The lab with the nodes n1 and n2 of one profile. Call `boot`, and then `install`."""
+    """The nodes n1 and n2 of one profile, and the two registries. Call `boot`, and then `install`.
+
+    `Lab` provides the `nodes`, a temporary `directory`, containerd's `release`, the mirrors' shared `key_file`, and
+    `_etc_hosts` for the lab's processes. Its registry `upstream` takes a test's pushes, which both registries serve.
+    """
 
     def __init__(self, profile_name: str) -> None:
         self.profile = PROFILES[profile_name]
@@ -47,6 +53,7 @@ class Installation(Lab):
         self.containers: dict[str, Process] = {}
         super().__init__(RELEASES[self.profile.release], ("n1", "n2"))
 
+        # The chart has a file of values for each distribution that needs any.
         values_file = CHART / f"distributions/{profile_name}.yaml"
         values = yaml.safe_load(values_file.read_text()) if values_file.exists() else {}
         values |= {"image.repository": f"{PUBLIC_REGISTRY}/rykte", "image.tag": "v1"}
@@ -87,8 +94,9 @@ class Installation(Lab):
             self._put_containerd_into_root(node)
         self.start_containerds()
 
-        # A real node's containerd lists the mirror's pod. Without any pod, the doctor reports `runtime-differs`. So we
-        # add the record of a pod, which containerd reads only when it starts.
+        # If containerd lists no pod, `rykte doctor` concludes that the kubelet uses another runtime
+        # (`runtime-differs`). So we add the record of a pod. containerd reads such records only when it starts, hence
+        # the restart.
         for node in self.nodes.values():
             record_pod(node.containerd.socket)
             node.containerd.process.stop()
@@ -118,6 +126,7 @@ class Installation(Lab):
         return certificate.read_text()
 
     def _write_node_files(self, node: Node, *, public_ca: str, company_ca: str) -> None:
+        """Let the node resolve both registries and trust the public one, and give it the profile's files."""
         _append(self._path_on(node, "/etc/ssl/certs/public.crt"), public_ca)
         _append(self._path_on(node, "/etc/hosts"), f"{self.upstream.namespace.address} public.test company.test\n")
 
@@ -131,6 +140,7 @@ class Installation(Lab):
 
     def _put_containerd_into_root(self, node: Node) -> None:
         """Let the node's containerd run in the node's root directory, with the profile's configuration."""
+        # The test reaches containerd from outside of that directory, so it needs the outer paths of its files.
         containerd = node.containerd
         config = tomllib.loads(self._path_on(node, self.profile.config).read_text())
         socket = config.get("grpc", {}).get("address", "/run/containerd/containerd.sock")
@@ -163,6 +173,8 @@ class Installation(Lab):
                 )
                 self.containers[name].start()
             node.rykte.process = self.containers[f"{node.name}/mirror"]
+
+        # The processes are already running, so this only waits for them.
         self.start_mirrors()
 
     def helm_test(self) -> dict[str, subprocess.CompletedProcess[str]]:
@@ -185,7 +197,10 @@ class Installation(Lab):
             process.stop(self.mirror_pod["terminationGracePeriodSeconds"])
 
     def run_uninstall_hook(self) -> None:
-        """Run the hook on each node. With values that let Rykte write no hosts.toml, the chart has no such hook."""
+        """Run Helm's uninstall hook, which takes the mirror out of each node's hosts.toml files.
+
+        With values that let Rykte write no hosts.toml, the chart has no such hook.
+        """
         pod = self._daemon_set_pods.get("rykte-uninstall")
         if pod is None:
             return
@@ -232,7 +247,11 @@ class Installation(Lab):
         return container_command(node, pod, container, root, volumes)
 
     def _prepare_volume(self, node: Node, pod: Spec, volume: Spec) -> Path:
-        """Return a volume's directory, and create it if the kubelet would."""
+        """Return a volume's directory, and create it if the kubelet would.
+
+        A `hostPath` gives the node's own directory, unless SELinux would forbid that. Each other volume gets a
+        directory outside of the node's root.
+        """
         directory = self.directory / node.name / "volumes" / volume["name"]
         directory.mkdir(parents=True, exist_ok=True)
 

@@ -1,16 +1,15 @@
-"""Rykte keeps its promises on the nodes of each distribution, as a profile in `lab/profiles` describes them:
+"""Rykte keeps its promises on the nodes of each Kubernetes distribution.
 
-- A node copies a layer even while its peer is still downloading it.
-- Many pods that start at once all get the right image.
-- A node serves its layers until its disk is as full as the kubelet allows.
-- A tag that moves leads to the new image.
-- Pulls work while the registries are down, but a wrong password does not work while they are up.
-- `helm test` passes, and an uninstall restores the node's files.
+Each node runs Rykte's *mirror*, which gets images for containerd from other nodes. Whether that works depends on how a
+distribution sets its nodes up: one lets containerd delete layers after unpacking them, and another writes hosts.toml
+itself. A *profile* in `lab/profiles` describes such a set-up.
 
-A profile's `limits` are the exceptions, each under the name of the finding with which `helm test` reports it.
+For each profile, the chart is installed on two nodes with real containerds, and the test plays the kubelet. The
+`HOLDER` gets images from the registry, and the `PULLER` should get them from the holder. There are two registries with
+the same images: a public one, and a company's, which needs a login.
 
-The nodes take a while to set up, so one test goes through all steps. It plays the kubelet, and pulls with containerd.
-n1 is the *holder*, which gets images from the registry, and n2 is the *puller*, which should get them from n1.
+The nodes take a while to set up, so one test goes through all promises. Begin with that test, at the end of the file.
+Each promise has a section with its steps, so the function in a traceback tells you which promise is broken.
 """
 
 import json
@@ -43,8 +42,11 @@ PULLER = "n2"
 BACK_OFF_S = 10
 #: Nothing listens on this port, so a connection that is redirected to it is refused.
 CLOSED_PORT = 1
-#: The limit of a distribution whose kubelet lets the disk get so full that the mirror drops its layers.
+#: A profile lists its known shortcomings in `limits`. This one means that the kubelet lets the disk get so full that
+#: the mirror gives up the layers that it keeps for other nodes.
 LAYERS_DROPPED = "layers-dropped"
+#: Of the files that a pull downloads, only a layer can be larger than this.
+MAX_METADATA_BYTES = 100_000
 
 
 @pytest.fixture(params=PROFILES)
@@ -68,6 +70,7 @@ def start_pull(node: Node, name: str, *, company_login: str = LOGIN) -> Call:
 
 
 def assert_pull_gives(node: Node, name: str, image: Image) -> None:
+    """Pull the name, and assert that containerd now has this image under it."""
     outcome = start_pull(node, name).outcome()
     assert outcome.ok, outcome.message
 
@@ -85,16 +88,16 @@ def give_to_holder(cluster: Installation, name: str, image: Image) -> None:
     assert holder.has_whole(image)
 
     def unknown_references() -> list[str]:
-        pullers_mirror = cluster.nodes[PULLER].rykte
-        return [reference for reference in (name, *image.digests) if HOLDER not in pullers_mirror.holders(reference)]
+        mirror_of_puller = cluster.nodes[PULLER].rykte
+        return [reference for reference in (name, *image.digests) if HOLDER not in mirror_of_puller.holders(reference)]
 
     wait_until_equal(f"the parts of {name} whose holder the puller does not know", unknown_references, [])
 
 
-# --- The steps, in their order
+# --- Before the install
 
 
-def pull_ryktes_own_image(cluster: Installation) -> Image:
+def pull_rykte_image_on_each_node(cluster: Installation) -> Image:
     """Before the install, each node pulls the pod's image. That also shows whether its containerd discards layers."""
     image = push_new_image(cluster, "rykte")
     for node in cluster.nodes.values():
@@ -110,7 +113,8 @@ def pull_ryktes_own_image(cluster: Installation) -> Image:
 def import_an_outdated_archive(cluster: Installation) -> dict[str, Image]:
     """If the distribution imports archives, the puller imports an old image for a tag that the holder has pulled.
 
-    Returns the current image by its name. The import comes later than the pull, but must not win in an outage.
+    Returns {name: current image}, which `assert_pulls_work_in_an_outage` pulls later. The import is more
+    recent than the pull, but the puller must still get the holder's image then.
     """
     if not cluster.profile.imports_archives:
         return {}
@@ -122,16 +126,19 @@ def import_an_outdated_archive(cluster: Installation) -> dict[str, Image]:
     return {name: current_image}
 
 
+# --- Promise 1: a node copies a layer even while the other node is still downloading it
+
+
 def wait_until_downloading(node: Node) -> None:
     wait_until(
         f"{node.name} has downloaded more than a manifest or a config could have",
         lambda: [file.stat().st_size for file in node.containerd.content.glob("ingest/*/data")],
-        satisfies=lambda sizes: any(size > 100_000 for size in sizes),
+        satisfies=lambda sizes: any(size > MAX_METADATA_BYTES for size in sizes),
         timeout_s=20,
     )
 
 
-def share_a_running_download(cluster: Installation) -> None:
+def assert_running_download_is_shared(cluster: Installation) -> None:
     image = push_new_image(cluster, "shared", size=12 * MEBIBYTE)
 
     # The registry is slow until both nodes have begun, so the holder can't have finished by then.
@@ -143,14 +150,17 @@ def share_a_running_download(cluster: Installation) -> None:
     cluster.upstream.namespace.full_speed()
 
     error_messages = [pull.outcome().message for pull in pulls]
-    assert error_messages == ["", ""]
+    assert error_messages == ["", ""]  # a pull that succeeds has no message
     for node in cluster.nodes.values():
         assert node.has_whole(image)
-    # The source `growing` is a file that containerd is still writing.
+    # The holder counts bytes as `growing` if it has sent them from a file that containerd was still writing.
     assert cluster.nodes[HOLDER].rykte.read_metric("rykte_sent_bytes_total", source="growing")
 
 
-def start_many_pods_at_once(cluster: Installation) -> None:
+# --- Promise 2: many pods that start at once all get the right image
+
+
+def assert_parallel_pulls_get_the_right_images(cluster: Installation) -> None:
     """The puller makes as many pulls at once as its kubelet allows. The images are easy to confuse."""
     puller = cluster.nodes[PULLER]
     prefix = f"{COMPANY_REGISTRY}/busy"
@@ -165,7 +175,9 @@ def start_many_pods_at_once(cluster: Installation) -> None:
         image = Image(base_layers + Image.of(reference, 20_000).layers)
         cluster.upstream.push(image, f"busy/{repository}", tag, "latest")
         image_by_name[f"{prefix}/{reference}"] = image
-    # There is a pod for each image, a second replica of `web:v1`, and a pod with the second tag.
+
+    # There is a pod for each image, a second replica of `web:v1`, and a pod with `api:latest`. Each push has also set
+    # the tag `latest`, so that name means the same image as `api:v1`.
     pulled_names = [*image_by_name, f"{prefix}/web:v1", f"{prefix}/api:latest"]
     image_by_name[f"{prefix}/api:latest"] = image_by_name[f"{prefix}/api:v1"]
 
@@ -191,7 +203,10 @@ def assert_mirror_lists_these_pulls(node: Node, image_by_name: dict[str, Image])
     assert not node.rykte.read_metric("rykte_pulls_total", outcome="failed")
 
 
-def fill_disk_to_the_kubelets_limit(cluster: Installation, node: Node) -> None:
+# --- Promise 3: a node serves its layers until its disk is as full as the kubelet allows
+
+
+def fill_disk_almost_to_image_gc(cluster: Installation, node: Node) -> None:
     """Fill the disk as old images do, to 2 % below the point at which the kubelet removes them."""
     mirror_container = cluster.mirror_pod["containers"][0]
     min_free_percent = int(container_environment(node, mirror_container)["RYKTE_MIN_FREE_DISK"])
@@ -206,10 +221,13 @@ def fill_the_disks_unless_that_drops_layers(cluster: Installation) -> None:
     """The following steps then show that the nodes still share layers."""
     if LAYERS_DROPPED not in cluster.profile.limits:
         for node in cluster.nodes.values():
-            fill_disk_to_the_kubelets_limit(cluster, node)
+            fill_disk_almost_to_image_gc(cluster, node)
 
 
-def follow_a_moving_tag(cluster: Installation, registry: str) -> None:
+# --- Promise 4: layers come from the holder, but a tag that moves leads to the new image
+
+
+def assert_puller_uses_holder_and_follows_tag(cluster: Installation, registry: str) -> None:
     puller = cluster.nodes[PULLER]
     name = f"{registry}/app:v1"
     old_image = push_new_image(cluster, "app", variant=f"{registry} old")
@@ -224,6 +242,9 @@ def follow_a_moving_tag(cluster: Installation, registry: str) -> None:
     assert_pull_gives(puller, name, new_image)
 
 
+# --- Promise 5: pulls work while the registries are down, but a wrong password fails while they are up
+
+
 def give_holder_an_image_of_each_registry(cluster: Installation) -> dict[str, Image]:
     images = {}
     for registry in (PUBLIC_REGISTRY, COMPANY_REGISTRY):
@@ -233,20 +254,21 @@ def give_holder_an_image_of_each_registry(cluster: Installation) -> dict[str, Im
     return images
 
 
-def refuse_a_wrong_password(cluster: Installation, name: str) -> None:
-    """The holder has the image, but neither the kubelet's first attempt nor its second gets it."""
+def assert_wrong_password_is_refused(cluster: Installation, name: str) -> None:
+    """The holder has the image. In an outage a retry could get it, so the kubelet's retry must fail here too."""
     puller = cluster.nodes[PULLER]
     assert not start_pull(puller, name, company_login="puller:wrong").outcome().ok
     time.sleep(BACK_OFF_S)
     assert not start_pull(puller, name, company_login="puller:wrong").outcome().ok
 
 
-def pull_during_an_outage(cluster: Installation, held_images: dict[str, Image]) -> None:
+def assert_pulls_work_in_an_outage(cluster: Installation, held_images: dict[str, Image]) -> None:
     puller = cluster.nodes[PULLER]
     for port in (PUBLIC_PORT, COMPANY_PORT):
         cluster.upstream.namespace.redirect(port, CLOSED_PORT)
 
-    # Usually the first attempt works, because `watch-hosts` lets containerd ask the mirror again after the registry.
+    # The pod's container `watch-hosts` writes a hosts.toml that names the mirror before the registry and again after
+    # it. So when the registry fails, containerd comes back to the mirror, and the first attempt works.
     # A distribution that writes hosts.toml itself names the mirror only once, so a pull needs a second attempt.
     container_names = [container["name"] for container in cluster.mirror_pod["containers"]]
     if "watch-hosts" not in container_names:
@@ -268,6 +290,12 @@ def pull_during_an_outage(cluster: Installation, held_images: dict[str, Image]) 
     )
 
 
+# --- Promise 6: `helm test` reports the profile's known shortcomings, and nothing else
+#
+# `helm test` runs `rykte doctor`, which inspects each node and reports each problem as a named *finding*. The keys of a
+# profile's `limits` are the findings to expect.
+
+
 def assert_helm_test_finds_only(cluster: Installation, expected_findings: Collection[str]) -> None:
     results = cluster.helm_test()
     reports = json.loads(results["doctor"].stdout)["nodes"]
@@ -283,14 +311,14 @@ def assert_helm_test_finds_only(cluster: Installation, expected_findings: Collec
     assert results["explain"].returncode == 0
 
 
-def find_just_the_profiles_limits_with_helm_test(cluster: Installation) -> None:
+def assert_helm_test_finds_only_known_shortcomings(cluster: Installation) -> None:
     limits = cluster.profile.limits.keys()
     assert_helm_test_finds_only(cluster, limits - {LAYERS_DROPPED})
 
-    # With this limit, the disks were left empty so far.
+    # For such a profile, promise 3 has left the disks empty. The finding must appear once a disk is full.
     if LAYERS_DROPPED in limits:
         holder = cluster.nodes[HOLDER]
-        fill_disk_to_the_kubelets_limit(cluster, holder)
+        fill_disk_almost_to_image_gc(cluster, holder)
         wait_until(
             "the holder has dropped layers",
             lambda: holder.rykte.api("status")["store"],
@@ -301,28 +329,33 @@ def find_just_the_profiles_limits_with_helm_test(cluster: Installation) -> None:
         assert_helm_test_finds_only(cluster, limits)
 
 
+# --- The test
+
+
 def test_the_promises_hold_from_install_to_uninstall(cluster: Installation) -> None:
     cluster.boot()
-    ryktes_image = pull_ryktes_own_image(cluster)
+    rykte_image = pull_rykte_image_on_each_node(cluster)
     held_images = import_an_outdated_archive(cluster)
     original_files = cluster.snapshot_writable_host_paths()
     cluster.install()
 
-    share_a_running_download(cluster)
-    start_many_pods_at_once(cluster)
+    assert_running_download_is_shared(cluster)
+    assert_parallel_pulls_get_the_right_images(cluster)
 
     fill_the_disks_unless_that_drops_layers(cluster)
-    follow_a_moving_tag(cluster, PUBLIC_REGISTRY)
-    follow_a_moving_tag(cluster, COMPANY_REGISTRY)
+    assert_puller_uses_holder_and_follows_tag(cluster, PUBLIC_REGISTRY)
+    assert_puller_uses_holder_and_follows_tag(cluster, COMPANY_REGISTRY)
 
     held_images |= give_holder_an_image_of_each_registry(cluster)
-    refuse_a_wrong_password(cluster, f"{COMPANY_REGISTRY}/needed:v1")
-    pull_during_an_outage(cluster, held_images)
+    assert_wrong_password_is_refused(cluster, f"{COMPANY_REGISTRY}/needed:v1")
+    assert_pulls_work_in_an_outage(cluster, held_images)
 
-    find_just_the_profiles_limits_with_helm_test(cluster)
+    assert_helm_test_finds_only_known_shortcomings(cluster)
+    # No container has crashed along the way.
     assert [name for name, process in cluster.containers.items() if not process.is_running()] == []
 
-    # The pods restore the files when they stop, so the hook finds nothing left to change.
+    # Promise 7: an uninstall restores the nodes' files. The pods do that when they stop, so Helm's uninstall hook finds
+    # nothing left to change.
     cluster.stop_pods()
     assert cluster.snapshot_writable_host_paths() == original_files
     cluster.run_uninstall_hook()
@@ -330,4 +363,4 @@ def test_the_promises_hold_from_install_to_uninstall(cluster: Installation) -> N
 
     # Without Rykte, the node pulls from both registries as before.
     for registry in (PUBLIC_REGISTRY, COMPANY_REGISTRY):
-        assert_pull_gives(cluster.nodes[PULLER], f"{registry}/rykte:v1", ryktes_image)
+        assert_pull_gives(cluster.nodes[PULLER], f"{registry}/rykte:v1", rykte_image)

@@ -27,7 +27,7 @@ from lab.waiting import wait_until
 pytestmark = pytest.mark.containerd("containerd-2.4")
 
 NODE_NAMES = ("n1", "n2", "n3")
-#: The speed of each connection to the registry. A chunk of 8 MiB then takes 2 s, the longest that the page advises.
+#: The speed of each connection to the registry. A chunk of 8 MiB then takes 2 s, the longest that the docs advise.
 CONNECTION_MBIT = 32
 #: How many copies of the layers the registry may send. This leaves room for manifests and the headers of packets.
 MAX_COPIES = 1.1
@@ -51,7 +51,7 @@ def shared_lab(release: Release) -> Iterator[Lab]:
 
 @pytest.fixture
 def discarding_lab(release: Release) -> Iterator[Lab]:
-    """Like `shared_lab`, with the page's settings for containerds that delete each layer after unpacking it."""
+    """Like `shared_lab`, with the docs' settings for containerds that delete each layer after unpacking it."""
     with Lab(release, NODE_NAMES) as lab:
         for node in lab.nodes.values():
             node.containerd.configure_discarding_and_chunks()
@@ -102,15 +102,15 @@ def test_the_page_advises_the_settings_that_are_tested_here() -> None:
 @pytest.mark.parametrize(
     "images",
     [
+        # `Image.of` takes a name, and then the size of each layer.
         pytest.param([Image.of("huge", 3_000_000_000)], id="a layer of 3 GB"),
         pytest.param([Image.of("many", *[2 * MEBIBYTE, 18 * MEBIBYTE] * 20)], id="40 layers"),
         pytest.param([Image.of(name, 70 * MEBIBYTE, 20 * MEBIBYTE, MEBIBYTE) for name in "abc"], id="three images"),
     ],
 )
-def test_a_rollout_costs_the_registry_one_copy_and_containerd_little_memory(
-    shared_lab: Lab, images: list[Image]
-) -> None:
+def test_a_rollout_takes_one_copy_from_the_registry_and_little_memory(shared_lab: Lab, images: list[Image]) -> None:
     with shared_lab.upstream.limiting_each_connection(CONNECTION_MBIT):
+        # This pushes the images, and starts a pull of each on every node.
         pulls_by_node = pull_everywhere(shared_lab, *images, timeout_s=800)
         outcomes = finish_successfully(pull for pulls in pulls_by_node.values() for pull in pulls)
 
@@ -121,7 +121,8 @@ def test_a_rollout_costs_the_registry_one_copy_and_containerd_little_memory(
     assert copies <= MAX_COPIES
     assert max(peaks_mb) < MAX_CONTAINERD_MB
 
-    # Without chunks, there would be at most one range for each layer. The smallest layers fit into a single chunk.
+    # Without chunks, there would be at most one range for each layer. The factor is only 1.5, because the smallest
+    # layers fit into a single chunk.
     layer_count = sum(len(image.layers) for image in images)
     assert len(chunk_requests(shared_lab)) > 1.5 * layer_count
 
@@ -145,7 +146,7 @@ def test_nodes_that_discard_layers_share_one_copy_also_with_a_later_node(discard
     for node in early_nodes:
         node.collect_garbage()
     wait_until_known(*image.digests, holder=early_nodes[0], at=late_node)
-    lab.pull_from_peers(late_node, f"discarded@{image.digest}")
+    lab.pull_from_peers(late_node, f"discarded@{image.digest}")  # stops the registry for this pull
 
 
 @pytest.mark.parametrize(

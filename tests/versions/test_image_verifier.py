@@ -1,9 +1,14 @@
 """An image that containerd's verifier refuses is not mistaken for an outage of the registry.
 
 An *image verifier* is a program that containerd runs after the registry has resolved a tag, for example to demand a
-signature. If the mirror took a refusal for an outage, it would resolve the tag itself, and the pod would silently get
-the old, signed image. The verifier also runs during a *check*, the request that the mirror lets containerd send in
-order to learn whether a registry works.
+signature. Rykte's *mirror*, which containerd asks before the registry, has a rule that could undermine this: while a
+registry is down, the mirror resolves a tag to the image that another node has.
+
+Suppose that a tag moves from a signed image to an unsigned one. The pod must fail with the verifier's error. If the
+mirror took that failure for an outage, the pod would silently get the old, signed image instead.
+
+To learn whether a registry works, the mirror lets containerd send a request of its own, a *check*. containerd runs the
+verifier for a check too, so a refusal can make the check slow, and can make it fail.
 """
 
 import time
@@ -29,7 +34,8 @@ pytestmark = pytest.mark.containerd("containerd-2", "containerd-2.4")
 
 #: The verifier takes so long to refuse an image that the mirror checks the registry meanwhile.
 REFUSAL_S = 7
-#: containerd calls it with `-name NAME -digest DIGEST`. Its reason for a refusal sounds like an outage on purpose.
+#: containerd calls the verifier with `-name NAME -digest DIGEST`, so `$4` is the digest. The reason for a refusal
+#: sounds like an outage on purpose.
 VERIFIER_SCRIPT = """#!/bin/sh
 grep -q "$4" {signed_digests} && exit 0
 sleep {refusal_s}
@@ -40,6 +46,8 @@ VERIFIER_SETTINGS = """[plugins."io.containerd.image-verifier.v1.bindir"]
 bin_dir = "{directory}"
 per_verifier_timeout = "60s"
 """
+#: A time limit for a check that leaves the verifier ample time to refuse.
+PATIENT_TIMEOUT_S = 60
 #: The kubelet's pause before each attempt to pull an image.
 KUBELET_BACK_OFFS_S = (0, 10, 20)
 
@@ -56,7 +64,7 @@ def sign(lab: Lab, *images: Image) -> None:
 
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
-    """Two nodes that are set up as by the chart: `node` has the verifier, and `holder` has none."""
+    """Two nodes with mirrors. `node` has the verifier. `holder` has none, and supplies the old images."""
     with chart_lab(release, ("holder", "node")) as lab:
         verifier = lab.directory / "verifiers/verify"
         verifier.parent.mkdir()
@@ -69,37 +77,42 @@ def shared_lab(release: Release) -> Iterator[Lab]:
         yield lab
 
 
-def move_tag_to_unsigned_image_and_pull(lab: Lab, repository: str) -> None:
+def assert_unsigned_image_fails_each_pull(lab: Lab, repository: str) -> None:
+    """Move a tag of this repository to an unsigned image, and pull it as the kubelet would."""
     holder = lab.nodes["holder"]
     node = lab.nodes["node"]
     with ScriptedRegistry(lab) as registry:
-        # The holder has the old images of two tags. Then both tags move, but only the other tag's new image is signed.
-        other_repository = f"{repository}-web"
+        # The holder pulls two tags. `push` always sets the tag `main`, and "old" or "new" only varies the content.
+        signed_repository = f"{repository}-web"
         name, old = registry.push(repository, "old")
-        other_name, other_old = registry.push(other_repository, "old")
+        signed_name, signed_old = registry.push(signed_repository, "old")
         pull_and_share(holder, name, old, with_node=node)
-        pull_and_share(holder, other_name, other_old, with_node=node)
-        registry.push(repository, "new")
-        _, other_new = registry.push(other_repository, "new")
-        sign(lab, old, other_old, other_new)
+        pull_and_share(holder, signed_name, signed_old, with_node=node)
 
-        # No attempt gets the old image.
+        # Both tags move. Every image is signed, except for the new image of `name`.
+        registry.push(repository, "new")
+        _, signed_new = registry.push(signed_repository, "new")
+        sign(lab, old, signed_old, signed_new)
+
+        # Each attempt ends with the verifier's error, so none has got the old image, which the verifier accepts.
         for pause_s in KUBELET_BACK_OFFS_S:
             time.sleep(pause_s)
             assert "no signatures found" in try_pull(node, name).message, repository
 
-        # The other tag still follows the registry, which does not count as down.
-        assert try_pull(node, other_name).image_id == other_new.config.digest, repository
+        # In an outage, the second tag would give the holder's old image. But it still follows the registry.
+        assert try_pull(node, signed_name).image_id == signed_new.config.digest, repository
         assert node.rykte.api("status")["registries"].get(registry.name) != "down", repository
 
-    # The mirror lists no failed pull, whose problem would blame the registry or a secret.
+    # The mirror must not list these pulls as failed, because it would blame the registry or a secret for that.
     assert not finished_pulls(node, name), repository
 
 
-def test_a_tag_that_moves_to_an_unsigned_image_never_yields_the_old_one(shared_lab: Lab) -> None:
+def test_a_tag_moved_to_an_unsigned_image_never_yields_the_old_image(shared_lab: Lab) -> None:
+    # The names have an effect: `private` demands a login, and `STALE` puts the tags into `--stale-tags`. That option
+    # lets the mirror serve the old image after more kinds of failure, so it is the riskiest case.
     repositories = ["public", "private", f"private-{STALE}"]
 
-    at_once(partial(move_tag_to_unsigned_image_and_pull, shared_lab), repositories)
+    at_once(partial(assert_unsigned_image_fails_each_pull, shared_lab), repositories)
 
 
 def test_checks_run_the_verifier(shared_lab: Lab) -> None:
@@ -110,7 +123,7 @@ def test_checks_run_the_verifier(shared_lab: Lab) -> None:
         unsigned_name, _ = registry.push("public")
         check_with_timeout = partial(check, parse_image_name(unsigned_name))
 
-        patient_report, impatient_report = at_once(check_with_timeout, [60, REFUSAL_S - 1])
+        patient_report, impatient_report = at_once(check_with_timeout, [PATIENT_TIMEOUT_S, REFUSAL_S - 1])
 
     assert patient_report == WORKS
     assert impatient_report == UNKNOWN

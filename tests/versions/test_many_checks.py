@@ -1,7 +1,11 @@
 """containerd keeps nothing of the thousands of checks that a long outage causes.
 
-A *check* is a request that the mirror lets containerd send, in order to learn whether a registry works. If the check
-has a pod's pull secret, the mirror hands that to containerd on a gRPC stream, which containerd must close afterwards.
+To learn whether a registry works, Rykte's mirror has containerd begin a pull from it. That is a *check*, and during an
+outage the mirror repeats it again and again. If each check left a little behind, containerd would grow for as long as
+the outage lasts.
+
+The likeliest leak is a check with a pod's pull secret: the mirror hands the secret over on a gRPC stream, which
+containerd must close afterwards. So the test runs a thousand such checks against a real containerd.
 """
 
 import re
@@ -22,9 +26,11 @@ from lab.nodes.node import Node
 from lab.waiting import wait_until
 from tests.integration.checked_node import CheckedNode, tag_key
 
-#: The test's registry gives everybody a token for the first of these, and accepts no password for the second.
-_TAG_WITH_TOKEN = tag_key("token-200")
-_TAG_WITH_PASSWORD = tag_key("basic")
+#: The test's registry gives everybody a token for this tag.
+_ALLOWED_TAG = tag_key("token-200")
+#: For this tag, the registry demands a password, but accepts none.
+_DENIED_TAG = tag_key("basic")
+#: Any secret will do, since only its way to containerd matters.
 _SECRET = PullSecret("id", "user", "word")
 _CONCURRENT_CHECKS = 20
 _DEBUG_PORT = 6060
@@ -43,33 +49,34 @@ def shared_lab(release: Release) -> Iterator[Lab]:
 
 
 def heap_bytes(node: Node) -> int:
-    """Return the memory that the node's containerd still uses after its own garbage collection, and that of Go."""
+    """Return the size of containerd's heap, after it has deleted unused content and Go has freed unused memory."""
     node.collect_garbage()
     profile = ask(node.namespace, _DEBUG_PORT, "GET", "/debug/pprof/heap?gc=1&debug=1").body.decode()
     return int(re.findall(r"# HeapAlloc = (\d+)", profile)[0])
 
 
-def run_checks(lab: Lab, *, count: int) -> None:
-    """Run checks with a secret, of which every second one is denied."""
+def run_checks_and_assert_results(lab: Lab, *, count: int) -> None:
+    """Run checks with a secret, alternately for the allowed tag and the denied tag."""
     with ExitStack() as cleanup:
         check = partial(CheckedNode(lab, cleanup).check, timeout_s=60, secret=_SECRET)
-        tags = [_TAG_WITH_TOKEN, _TAG_WITH_PASSWORD] * (count // 2)
+        tags = [_ALLOWED_TAG, _DENIED_TAG] * (count // 2)
         reports = Pool(_CONCURRENT_CHECKS).map(check, tags)
 
-    results: dict[Key, set[CheckResult]] = {_TAG_WITH_TOKEN: set(), _TAG_WITH_PASSWORD: set()}
+    results: dict[Key, set[CheckResult]] = {_ALLOWED_TAG: set(), _DENIED_TAG: set()}
     for tag, report in zip(tags, reports, strict=True):
         results[tag].add(report.result)
-    assert results[_TAG_WITH_TOKEN] <= {CheckResult.WORKS, CheckResult.RESPONDS}
-    assert results[_TAG_WITH_PASSWORD] == {CheckResult.DENIES}
+    # A check sometimes has to ask for a random name instead of the tag. The 404 for that name gives `RESPONDS`.
+    assert results[_ALLOWED_TAG] <= {CheckResult.WORKS, CheckResult.RESPONDS}
+    assert results[_DENIED_TAG] == {CheckResult.DENIES}
 
 
 @pytest.mark.containerd("containerd-1.7", "containerd-2.4")
 def test_checks_leave_nothing_behind(shared_lab: Lab) -> None:
     node = shared_lab.nodes["n1"]
-    run_checks(shared_lab, count=20)  # what containerd allocates only once must not count as growth
+    run_checks_and_assert_results(shared_lab, count=20)  # what containerd allocates only once must not count as growth
     heap_before = heap_bytes(node)
 
-    run_checks(shared_lab, count=1000)
+    run_checks_and_assert_results(shared_lab, count=1000)
 
     for kind in ("leases", "images", "content"):
         assert node.containerd.ctr(kind, "list", "-q") == "", kind

@@ -1,7 +1,11 @@
-"""Today's mirror works beside that of the previous release, as it must during an upgrade.
+"""Today's mirror works beside the mirror of Rykte's previous release, as it must during an upgrade.
 
-The previous mirror runs from its source in git's history, with today's dependencies. `RYKTE_TEST_PREVIOUS` names
-another commit for it.
+A *mirror* is Rykte's process on a node. It serves images to the node's containerd and to the mirrors of other nodes. A
+rolling upgrade replaces the mirrors one by one, so for a while the two releases must exchange layers, tags and status.
+The tests have one node of each release, and let each node be the sender of an image once, and the receiver once.
+
+The previous mirror runs from its source in git's history, with today's dependencies. Set `RYKTE_TEST_PREVIOUS` to test
+against another commit.
 """
 
 import os
@@ -22,7 +26,8 @@ from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until, wait_until_equal
 from tests.integration.pushes import push_image
 
-#: The oldest commit that today's mirror must work with. It is used while no release contains it.
+#: The oldest commit that today's mirror must work with. It stands in for the previous release until a release includes
+#: this commit.
 _FIRST_COMPATIBLE = "a14acdd0b572ca9d368c88a125961a0352b2f36e"
 _GIT = "git", "-C", str(Path(__file__).parents[2])
 
@@ -43,7 +48,7 @@ def find_previous_release() -> str:
 
     # The current commit may have a tag itself, which does not count.
     filters = ("--merged=HEAD", "--no-contains=HEAD", f"--contains={_FIRST_COMPATIBLE}")
-    # Without the suffix, git would take v1.0.0-rc.1 for newer than v1.0.0.
+    # Without `versionsort.suffix`, git would take v1.0.0-rc.1 for newer than v1.0.0.
     list_newest_first = ("-c", "versionsort.suffix=-", "tag", "--list", "--sort=-version:refname")
     tags = run(*_GIT, *list_newest_first, *filters, "v*").split()
     return tags[0] if tags else _FIRST_COMPATIBLE
@@ -58,6 +63,7 @@ def export_previous_source(folder: Path) -> None:
 def start_previous_mirror(lab: Lab, source: Path) -> None:
     """Start the mirror of the node `previous` from this source. It writes its own hosts.toml, as in the chart."""
     with_previous_source = ("env", f"PYTHONPATH={source}")
+    # `-P` keeps the current directory, which has today's code, off Python's path.
     imported_file = run(*with_previous_source, str(PYTHON), "-Pc", "import app; print(app.__file__)")
     assert imported_file.startswith(str(source)), "Python still imports today's code"
 
@@ -85,7 +91,10 @@ def shared_lab(release: Release, tmp_path_factory: pytest.TempPathFactory) -> It
 
 
 def nodes_with_report(at: Node) -> set[str]:
-    """Return the nodes whose report this node's mirror has read. Only a report tells the version of a node."""
+    """Return the nodes whose status report this node's mirror has read, as it does for `rykte status`.
+
+    A node is listed even if its report is unreadable, but then without a version.
+    """
     rows = at.rykte.api("nodes?scope=cluster")["nodes"]
     return {row["node"] for row in rows if row["version"]}
 
@@ -109,19 +118,22 @@ def test_a_node_joins_the_running_download_of_the_other_release(
     finally:
         shared_lab.upstream.namespace.full_speed()
 
-    assert error_messages == ["", ""]
+    assert error_messages == ["", ""]  # a pull that succeeds has no message
     assert receiver.has_whole(image)
+    # The registry has sent the layer only once, so the receiver has got it from the sender.
     assert download_counts(shared_lab, image) == {image.layers[0].digest: 1}
 
 
 @in_both_directions
-def test_in_an_outage_a_node_with_the_old_image_gets_the_new_one_from_the_other_release(
+def test_in_an_outage_a_moved_tag_comes_from_the_other_release(
     shared_lab: Lab, sender_name: str, receiver_name: str
 ) -> None:
     sender = shared_lab.nodes[sender_name]
     receiver = shared_lab.nodes[receiver_name]
     repository = f"team/outage-{sender.name}"
     reference = f"{repository}:main"
+
+    # The receiver pulls the tag. Then the tag moves, and only the sender pulls the new image.
     push_image(shared_lab, repository, "old")
     receiver.pull(reference)
     new_image = push_image(shared_lab, repository, "new")
@@ -135,7 +147,7 @@ def test_in_an_outage_a_node_with_the_old_image_gets_the_new_one_from_the_other_
     assert receiver.has_whole(new_image)
 
 
-def test_each_release_reads_the_report_of_the_other_so_that_rykte_status_shows_both(shared_lab: Lab) -> None:
+def test_each_release_reads_the_status_report_of_the_other_release(shared_lab: Lab) -> None:
     wait_until_equal(
         "the reports that each node has",
         lambda: {name: nodes_with_report(at=node) for name, node in shared_lab.nodes.items()},

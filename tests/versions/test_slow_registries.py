@@ -1,11 +1,17 @@
-"""A slow registry still decides what a tag means and who may pull, while the peers bridge a silent one.
+"""A registry that is merely slow still resolves its tags. Only for a silent registry do the nodes step in.
 
-In each scenario, a *holder* has a tag's old image, and the tag has since moved. A pod on another node then gets the new
-image if the registry has resolved the tag, and the old one if its mirror has found an outage. To find out, the mirror
-lets containerd send a request of its own, a *check*.
+On each node, containerd asks Rykte's *mirror* for an image before it asks the registry. While a registry is down, the
+mirror resolves a tag to the image that another node has. If it did that for a slow registry too, pods would get
+outdated images, or private images without a secret. So it first lets containerd send a request of its own to the
+registry, a *check*.
 
-Only containerd's own time limits tell a slow registry from a silent one, so each scenario has to wait for them. To save
-time, all scenarios run at once, each with a registry of its own.
+In each scenario, the node `holder` has pulled a tag, and the registry has since moved that tag to a new image. Then a
+pod starts on another node. If the pod gets the "new" image, the registry has resolved the tag. If it gets the "old"
+one, the mirror has found an outage. The repository is private unless a scenario names another, and `LOGIN` is the right
+secret.
+
+Each scenario has to wait for containerd's real time limits. To save time, the single test at the end runs all scenarios
+at once, each with a registry of its own.
 """
 
 import time
@@ -32,10 +38,13 @@ from tests.integration.scripted import HANG, HOST, MEMBER, STALE, ScriptedRegist
 #: A second address of the registry's machine, at which all packets are dropped.
 _DEAD_ADDRESS = "10.77.0.251"
 _PULL_TIMEOUT_S = 240
-#: This repository is in `--strict-registry`, so the mirrors never resolve its tags.
+#: The option `--strict-registry` names this repository, which forbids the mirrors to resolve its tags.
 _STRICT_REPOSITORY = "public-strict"
 _NO_LOGIN = ""
 _WRONG_LOGIN = "puller:wrong"
+#: The `Authorization` header of a request that has none.
+_NO_AUTHORIZATION = ""
+_DNS_PORT = 53
 
 
 def replace_etc_file(lab: Lab, node: Node, name: str, text: str) -> None:
@@ -54,11 +63,16 @@ def ask_dead_name_server_first(lab: Lab, node: Node, *, options: str) -> None:
 
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
-    """The holder, the node `usual`, and three nodes that are slow to reach the registry, each in another way."""
+    """Five nodes with mirrors. `holder` and `usual` reach the registry at once, and the others only after a delay:
+
+    - `two-addresses` tries `_DEAD_ADDRESS` first, which costs 15 s for each connection.
+    - `dead-dns` waits the resolver's usual 5 s for a dead name server.
+    - `slow-dns` waits 8 s for that server.
+    """
     with chart_lab(release, ("holder", "usual", "two-addresses", "dead-dns", "slow-dns")) as lab:
         registry_host = lab.upstream.namespace
         run("ip", "-n", registry_host.name, "address", "add", f"{_DEAD_ADDRESS}/24", "dev", "eth0")
-        registry_host.drop_incoming("udp", 53)  # DNS
+        registry_host.drop_incoming("udp", _DNS_PORT)
 
         usual_hosts = (lab.directory / "hosts").read_text()
         replace_etc_file(lab, lab.nodes["two-addresses"], "hosts", f"{_DEAD_ADDRESS} {HOST}\n{usual_hosts}")
@@ -71,7 +85,7 @@ def shared_lab(release: Release) -> Iterator[Lab]:
         yield lab
 
 
-class MovedTag:
+class PodsOfMovedTag:
     """A tag whose old image the holder has, and a node whose pods use that tag."""
 
     def __init__(self, lab: Lab, registry: ScriptedRegistry, *, node: str, repository: str = "private") -> None:
@@ -84,37 +98,44 @@ class MovedTag:
         return self._versions_by_image_id[outcome.image_id]
 
 
+# --- A slow connection is no outage, so the registry resolves the tag and decides who may pull
+
+
 def a_dead_first_address_is_no_outage(lab: Lab, registry: ScriptedRegistry) -> None:
     """Each connection takes 15 s, after which Go tries the second address."""
-    tag = MovedTag(lab, registry, node="two-addresses")
+    tag = PodsOfMovedTag(lab, registry, node="two-addresses")
 
     assert tag.start_pod(LOGIN) == "new"
 
 
-def a_dead_first_address_lets_no_pod_without_a_secret_in(lab: Lab, registry: ScriptedRegistry) -> None:
-    tag = MovedTag(lab, registry, node="two-addresses")
+def a_slow_connection_admits_no_pod_without_a_secret(lab: Lab, registry: ScriptedRegistry) -> None:
+    tag = PodsOfMovedTag(lab, registry, node="two-addresses")
 
     assert tag.start_pod(_NO_LOGIN) == "error"
 
 
 def a_dead_name_server_is_no_outage(lab: Lab, registry: ScriptedRegistry) -> None:
-    """The lookup takes the resolver's usual 5 s. That is no failure, so no check gets the pod's secret."""
-    tag = MovedTag(lab, registry, node="dead-dns")
+    tag = PodsOfMovedTag(lab, registry, node="dead-dns")
 
     assert tag.start_pod(LOGIN) == "new"
 
+    # Had the mirror suspected an outage, it would have repeated its check with the pod's secret. `MEMBER` is the header
+    # of a client that has logged in, so the registry would have seen that header twice.
     address = lab.nodes["dead-dns"].namespace.address
     heads = [request for request in registry.received if request.client == address and request.method == "HEAD"]
     heads_with_secret = [request for request in heads if request.headers.get("HTTP_AUTHORIZATION") == MEMBER]
-    assert len(heads_with_secret) == 1  # that of the pod's own pull
+    assert len(heads_with_secret) == 1  # the pod's own pull
 
 
 def a_slow_name_server_is_no_outage_even_with_stale_tags(lab: Lab, registry: ScriptedRegistry) -> None:
-    """The mirror has added a copy of the registry's entry to hosts.toml, with a `dial_timeout`.
+    """For a tag in `--stale-tags`, the mirror serves the old image when the kubelet retries a failed pull.
 
-    The lookup takes longer than that, so even the right secret fails at the copy.
+    The hosts.toml lists the registry with a `dial_timeout` of 7 s, then the mirror again, and then the registry without
+    that limit. Here the lookup takes 8 s, so even a pull with the right secret comes back to the mirror, as if it had
+    failed. The pull must still go on to the registry.
     """
-    tag = MovedTag(lab, registry, node="slow-dns", repository=f"basic-{STALE}")
+    # With `basic` in its name, the repository demands the password. `STALE` puts its tags into `--stale-tags`.
+    tag = PodsOfMovedTag(lab, registry, node="slow-dns", repository=f"basic-{STALE}")
 
     assert tag.start_pod(_WRONG_LOGIN, LOGIN) == "new"
 
@@ -122,10 +143,14 @@ def a_slow_name_server_is_no_outage_even_with_stale_tags(lab: Lab, registry: Scr
     assert tag.start_pod(_WRONG_LOGIN, LOGIN) == "new"
 
 
+# --- A registry that never responds is down, so the pod gets the holder's old image
+
+
 def dropped_packets_are_an_outage(lab: Lab, registry: ScriptedRegistry) -> None:
-    tag = MovedTag(lab, registry, node="usual")
+    tag = PodsOfMovedTag(lab, registry, node="usual")
     lab.upstream.namespace.drop_incoming("tcp", registry.port)
 
+    # The first pull discovers the outage, and the second begins while the outage is known.
     for ordinal in ("first", "second"):
         began_at = time.monotonic()
         assert tag.start_pod(LOGIN) == "old"
@@ -133,10 +158,13 @@ def dropped_packets_are_an_outage(lab: Lab, registry: ScriptedRegistry) -> None:
 
 
 def a_hang_is_an_outage_until_it_ends(lab: Lab, registry: ScriptedRegistry) -> None:
-    """The check outlasts containerd's wait for the mirror, so the request survives only by the mirror's redirects."""
-    tag = MovedTag(lab, registry, node="usual")
+    """A check of a hanging registry takes longer than containerd waits for the mirror's response.
 
-    registry.login_faults[_NO_LOGIN] = HANG
+    So the mirror keeps the pod's request alive with redirects until the check has ended.
+    """
+    tag = PodsOfMovedTag(lab, registry, node="usual")
+
+    registry.login_faults[_NO_AUTHORIZATION] = HANG
     assert tag.start_pod(LOGIN) == "old"
 
     registry.login_faults.clear()
@@ -144,40 +172,48 @@ def a_hang_is_an_outage_until_it_ends(lab: Lab, registry: ScriptedRegistry) -> N
 
 
 def a_hang_after_the_login_is_an_outage(lab: Lab, registry: ScriptedRegistry) -> None:
-    tag = MovedTag(lab, registry, node="usual")
-    registry.login_faults[MEMBER] = HANG
+    tag = PodsOfMovedTag(lab, registry, node="usual")
+    registry.login_faults[MEMBER] = HANG  # only requests with the token of a successful login hang
 
     assert tag.start_pod(LOGIN) == "old"
 
 
-def a_long_sync_is_an_outage(lab: Lab, registry: ScriptedRegistry) -> None:
-    """A cache like zot responds for a tag only when it has synced the image. By default, that counts as a hang."""
-    tag = MovedTag(lab, registry, node="usual", repository="public")
+def a_caches_long_sync_is_an_outage(lab: Lab, registry: ScriptedRegistry) -> None:
+    """A pull-through cache like zot responds for a tag only after it has copied the image, which looks like a hang."""
+    tag = PodsOfMovedTag(lab, registry, node="usual", repository="public")
     registry.faults["/manifests/main"] = HANG
 
     assert tag.start_pod(_NO_LOGIN) == "old"
 
 
+# --- In a strict repository, a hang fails the pull instead
+
+
 def a_long_sync_fails_the_pull_of_a_strict_repository(lab: Lab, registry: ScriptedRegistry) -> None:
-    """tags.md recommends `--strict-registry` for such a cache, so that a retry after the sync gets the new image."""
+    """The docs recommend `--strict-registry` for such a cache, so that a retry after the sync gets the new image."""
     node = lab.nodes["usual"]
     name, old = registry.push(_STRICT_REPOSITORY, "old")
     pull_and_share_blobs(lab.nodes["holder"], name, old, with_node=node)
     _, new = registry.push(_STRICT_REPOSITORY, "new")
 
-    # The short check for the pod's error can't tell one hanging tag from a slow verifier, so only the hint is left.
+    # The mirror makes a short check to explain the pod's error. That check times out, but a slow image verifier in
+    # containerd would have the same effect. So the error only lists possible causes.
     registry.faults["/manifests/main"] = HANG
     assert "proxy or timeout" in try_pull(node, name, _NO_LOGIN, _PULL_TIMEOUT_S).message
 
+    # The cache has finished its copy.
     registry.faults.clear()
     assert try_pull(node, name, _NO_LOGIN).image_id == new.config.digest
+
+
+# --- The test, which must list each scenario
 
 
 @pytest.mark.containerd("containerd-1.7", "containerd-2.4")
 def test_slow_and_silent_registries(shared_lab: Lab, release: Release) -> None:
     scenarios = [
         a_dead_first_address_is_no_outage,
-        a_dead_first_address_lets_no_pod_without_a_secret_in,
+        a_slow_connection_admits_no_pod_without_a_secret,
         a_dead_name_server_is_no_outage,
         a_slow_name_server_is_no_outage_even_with_stale_tags,
         dropped_packets_are_an_outage,
@@ -186,12 +222,13 @@ def test_slow_and_silent_registries(shared_lab: Lab, release: Release) -> None:
         scenarios += [
             a_hang_is_an_outage_until_it_ends,
             a_hang_after_the_login_is_an_outage,
-            a_long_sync_is_an_outage,
+            a_caches_long_sync_is_an_outage,
             a_long_sync_fails_the_pull_of_a_strict_repository,
         ]
 
     def run_with_own_registry(scenario: Callable[[Lab, ScriptedRegistry], None]) -> None:
         with ScriptedRegistry(shared_lab) as registry:
+            # `-d` is the option of iptables for the destination, so the registry's usual address still works.
             shared_lab.upstream.namespace.drop_incoming("tcp", registry.port, "-d", _DEAD_ADDRESS)
             scenario(shared_lab, registry)
 
