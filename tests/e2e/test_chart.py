@@ -1,6 +1,11 @@
 """A real API server accepts the chart's objects with strict validation, and admits its pods.
 
-There are no kubelets, so no pod runs. `MATRIX` has the sets of values that `tests/chart` checks without a server.
+`tests/chart` only renders the chart, so it would miss a misspelt field, or a pod that an admission rule refuses. These
+tests send the objects to a server. There are no kubelets, so no pod runs. `MATRIX` has the named sets of values that
+`tests/chart` uses.
+
+The chart's main pods are the *mirrors*, one on each node. With the value `prePull`, it also has pods that pull images
+in advance.
 """
 
 import json
@@ -101,12 +106,15 @@ def test_a_restricted_namespace_admits_the_pre_pull_pods_but_not_the_mirrors(ser
         pod = pod_manifest(workloads[workload]["spec"]["template"]["spec"])
         return server.dry_run_error(f"{CORE}/namespaces/strict/pods", pod)
 
+    # A mirror needs the node's files. The other two workloads come from the entries of `PRE_PULL`.
     assert "violates PodSecurity" in error_for_pod_of("rykte")
     assert error_for_pod_of("rykte-pull-vllm-openai") == ""
     assert error_for_pod_of("rykte-pull-vault") == ""
 
 
 # --- A managed cluster, as a cloud provider runs it
+#
+# Such a cluster restricts critical pods, and has nodes on which no mirror can run. The chart must cope with both.
 
 MANAGED_NAMESPACE = f"{CORE}/namespaces/managed"
 REQUIRED_AFFINITY = "requiredDuringSchedulingIgnoredDuringExecution"
@@ -176,7 +184,7 @@ def assert_one_critical_pod_for_the_ordinary_node(server: ApiServer, *, daemon_s
     assert status["desiredNumberScheduled"] == 1
 
 
-def test_a_managed_cluster_admits_all_pods_from_install_to_uninstall_and_only_ordinary_nodes_get_any(
+def test_a_managed_cluster_admits_all_pods_from_install_to_uninstall(
     managed_cluster: ApiServer,
 ) -> None:
     server = managed_cluster

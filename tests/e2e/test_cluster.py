@@ -1,9 +1,15 @@
 """The chart on a kubeadm cluster with three nodes, from `helm install` to `helm uninstall`.
 
-The tests share one cluster, and each begins by asking for the values of the chart that it needs. To show that an image
-comes from a peer, a test lets the registry refuse all nodes.
+The chart runs a *mirror* on each node. containerd asks this mirror for an image before it asks the registry, and the
+mirror fetches the image from a *peer*, the mirror of another node. A node that has the image is its *holder*. So a
+typical test lets n1 pull an image, makes the registry refuse all nodes, and starts a pod on n2. If that pod runs, its
+image can only have come from n1.
 
 containerd has the settings of EKS, so it discards a layer once it has unpacked it, unless a mirror keeps the layer.
+
+The tests share one cluster and one Helm release, the fixture `rykte`. Each begins by asking for the values of the chart
+that it needs. `shell_blocks(PAGE, HEADING)` returns commands from the docs, so a failure can also mean that a page is
+wrong.
 """
 
 import base64
@@ -152,6 +158,9 @@ def nodes_of_pre_pull_pods(rykte: Release, entry_name: str) -> list[str]:
 
 
 # --- The start page, and the chart's notes
+#
+# A new user follows `START_PAGE`, and then the notes that Helm prints after the install. Their commands must work as
+# they stand. Two of them, `helm test` and `kubectl rykte doctor`, inspect each node for faults.
 
 
 def test_the_start_pages_install_gives_each_node_a_working_mirror(cluster: Cluster, rykte: Release) -> None:
@@ -186,7 +195,7 @@ def test_the_start_pages_checks_pass_and_show_a_pull_from_a_peer(cluster: Cluste
     helm_test_and_doctor, trial = shell_blocks(START_PAGE, "Check that it works", placeholders)
 
     reports = cluster.run_shell(helm_test_and_doctor)
-    assert reports.count("\n3 nodes inspected") == 2, reports
+    assert reports.count("\n3 nodes inspected") == 2, reports  # once for each of the two commands
 
     # The mirror polls containerd, so it can see the end of a pull after the pod has started. A human types slowly
     # enough for that, but we have to pause in the middle of the block.
@@ -227,12 +236,16 @@ def test_each_command_in_the_charts_notes_succeeds(cluster: Cluster, rykte: Rele
     assert "running in the cluster" in output
     assert 'deployment "rykte-pull-noted" successfully rolled out' in output
 
+    # The two copies are spread over both zones.
     zones_of_copies = [cluster.nodes[node].zone for node in nodes_of_pre_pull_pods(rykte, "noted")]
     assert sorted(zones_of_copies) == ["zone-a", "zone-b"]
     assert "read the key file" in rykte.kubectl("logs", "daemonset/rykte", "--container=mirror")
 
 
 # --- The value `prePull`
+#
+# For each entry of `prePull`, the chart runs pods that pull the entry's images and then sleep. The kubelet deletes only
+# unused images, so these pods also keep the images on their nodes.
 
 
 def let_kubelet_delete(node: Node, layer: TestBlob) -> None:
@@ -241,9 +254,7 @@ def let_kubelet_delete(node: Node, layer: TestBlob) -> None:
         wait_until(f"{node.name} has deleted {layer.digest}", lambda: not node.has_blob(layer.digest), timeout_s=30)
 
 
-def test_a_pre_pulled_image_reaches_all_matching_nodes_and_stays_while_it_is_listed(
-    cluster: Cluster, rykte: Release
-) -> None:
+def test_matching_nodes_keep_a_pre_pulled_image_while_the_values_list_it(cluster: Cluster, rykte: Release) -> None:
     # The defaults come first: other settings would restart the mirrors, and a pull meanwhile goes to the registry.
     rykte.ensure_installed(DEFAULT_VALUES)
     model = push_data_image(cluster, "model")
@@ -314,6 +325,9 @@ def test_a_pre_pulled_image_runs_no_code(cluster: Cluster, rykte: Release) -> No
 
 
 # --- Pulls that fail, and outages
+#
+# A mirror must not hide why a pull has failed. And while a registry is down, it must not give a private image to a pod
+# that the registry would have refused.
 
 
 class FailingPod(NamedTuple):
@@ -381,9 +395,7 @@ def assert_commands_show_the_private_registrys_outage(cluster: Cluster, rykte: R
     assert "notice: registry-down: n2" in rykte.helm_test()
 
 
-def test_in_an_outage_behind_a_login_only_a_pod_with_the_secret_gets_a_peers_copy(
-    cluster: Cluster, rykte: Release
-) -> None:
+def test_in_a_private_registrys_outage_only_pods_with_the_secret_start(cluster: Cluster, rykte: Release) -> None:
     rykte.ensure_installed(DEFAULT_VALUES)
     registry = PrivateRegistry(pause_image(b"behind a login"))
     image = f"{PRIVATE_REGISTRY}/test/behind-login:1"
@@ -428,18 +440,20 @@ def test_in_an_outage_behind_a_login_only_a_pod_with_the_secret_gets_a_peers_cop
         cluster.kubectl("delete", "pod", "after", "--wait=false")
 
 
-def test_the_runbook_starts_pods_that_the_registry_refuses_until_its_rollback(cluster: Cluster, rykte: Release) -> None:
+def test_the_runbook_overrides_a_refusing_registry_until_the_rollback(cluster: Cluster, rykte: Release) -> None:
     rykte.ensure_installed(DEFAULT_VALUES)
     image = cluster.push(pause_image(b"runbook"), "test/runbook")
     pull(cluster.nodes["n1"], image)
     (let_cluster_resolve_tags,) = shell_blocks("docs/how-to/runbooks.md", "Start pods without the registry")
 
+    # The pods have no secret, so the registry refuses them. The runbook lets the mirrors resolve tags without it.
     with cluster.upstream.requiring_login():
         cluster.run_shell(let_cluster_resolve_tags)
         rykte.wait_until_holder_is_known("n2", image)
         cluster.run_pod("switched", "n2", image)
         cluster.wait_for_pod("switched")
 
+        # After the rollback, the registry decides again.
         cluster.helm("rollback", "rykte", f"--namespace={NAMESPACE}")
         rykte.kubectl("rollout", "status", "daemonset/rykte")
         rykte.wait_until_holder_is_known("n3", image)
@@ -449,6 +463,8 @@ def test_the_runbook_starts_pods_that_the_registry_refuses_until_its_rollback(cl
 
 
 # --- The commands, from outside the cluster
+#
+# `kubectl rykte` is a plugin of kubectl. It looks for a mirror's pod, and talks to it through a port-forward.
 
 
 def test_the_commands_find_a_real_mirror_with_only_a_kubeconfig(cluster: Cluster, rykte: Release) -> None:
@@ -509,9 +525,12 @@ def test_the_doctor_finds_no_fault_on_a_healthy_node(cluster: Cluster, rykte: Re
 
 @contextmanager
 def containerd_bypassing_its_mirror(node: Node) -> Iterator[None]:
-    """Make all of the node's hosts.toml files invalid. containerd ignores such files, and `watch-hosts` leaves them."""
+    """Make all of the node's hosts.toml files invalid, so that containerd ignores them and never asks the mirror.
+
+    The container `watch-hosts`, which adds the mirror to these files, does not repair an invalid file.
+    """
     original_contents = {file: file.read_bytes() for file in node.certs_dir.glob("*/hosts.toml")}
-    ryktes_directories = [marker.parent for marker in node.certs_dir.glob(f"*/{MADE_BY_RYKTE}")]
+    directories_made_by_rykte = [marker.parent for marker in node.certs_dir.glob(f"*/{MADE_BY_RYKTE}")]
     original_paths = [*original_contents, *node.certs_dir.glob(f"{CHECKS_DIRECTORY}/*")]
     try:
         for file in original_contents:
@@ -521,7 +540,7 @@ def containerd_bypassing_its_mirror(node: Node) -> Iterator[None]:
         # `watch-hosts` now takes the edited files for the operator's, so an uninstall would leave their directories.
         # We delete the directories that it had created, and it creates them again.
         for file, content in original_contents.items():
-            if file.parent in ryktes_directories:
+            if file.parent in directories_made_by_rykte:
                 shutil.rmtree(file.parent)
             else:
                 file.write_bytes(content)
@@ -556,6 +575,8 @@ def test_helm_test_fails_as_long_as_a_containerd_bypasses_its_mirror(cluster: Cl
 
 
 # --- What peers deliver
+#
+# A holder serves its images for any kind of pull, and serves them again after a crash.
 
 
 def test_an_image_volume_comes_from_a_peer_too(cluster: Cluster, rykte: Release) -> None:
@@ -590,7 +611,7 @@ def test_a_mirror_outlives_its_containerd_and_serves_the_images_pulled_later(clu
     with registry_refusing(cluster, NODES):
         pull(cluster.nodes["n2"], image)
     rykte.wait_until_ready()
-    assert {pod.container_id for pod in rykte.mirror_pods()} == original_containers
+    assert {pod.container_id for pod in rykte.mirror_pods()} == original_containers  # no mirror has restarted
 
 
 def test_after_a_power_failure_a_mirror_serves_its_images_from_a_new_address(cluster: Cluster, rykte: Release) -> None:
@@ -617,6 +638,9 @@ def test_after_a_power_failure_a_mirror_serves_its_images_from_a_new_address(clu
 
 
 # --- Keys and pull secrets
+#
+# The mirrors trust each other because they share a key, which the chart keeps in a Secret. They tell each other which
+# images they have by *gossip*, so a mirror with another key is no longer a member of their cluster.
 
 GOSSIP_SECRET = f"{NAMESPACE_PATH}/secrets/rykte-gossip"
 
@@ -648,6 +672,7 @@ def test_a_change_of_the_key_fails_no_pull_and_outlasts_an_upgrade(cluster: Clus
     new = base64.b64encode(random.Random("key").randbytes(32)).decode()
     remark = "# a remark of more than twenty-two letters"  # long enough to be mistaken for a key
 
+    # The first key of the file is the one in use. So: add the new key, move it to the front, and drop the old key.
     with CrossPulls(cluster, "key").running_without_failure():
         write_key_file(cluster, rykte, [old, new])
         write_key_file(cluster, rykte, [new, old])
@@ -691,9 +716,8 @@ def test_a_locked_out_node_may_never_read_the_new_key(cluster: Cluster, rykte: R
     rykte.kubectl("delete", "secret/keys-2")
 
 
-def test_with_a_strict_registry_a_pod_needs_the_secret_of_an_image_on_its_own_node(
-    cluster: Cluster, rykte: Release
-) -> None:
+def test_a_strict_registrys_image_needs_the_secret_even_on_its_holder(cluster: Cluster, rykte: Release) -> None:
+    """For a registry in `strictRegistries`, the mirrors never resolve an image's name, so each pod has to log in."""
     rykte.ensure_installed(LISTED_REGISTRIES | {"strictRegistries": [REGISTRY], "immutableTags": "."})
     image = pause_image(b"private")
     by_tag = cluster.push(image, "test/private")
@@ -715,6 +739,9 @@ def test_with_a_strict_registry_a_pod_needs_the_secret_of_an_image_on_its_own_no
 
 
 # --- Upgrades, and turning the mirrors off
+#
+# An upgrade restarts each mirror, but no pull may fail because of that. `CrossPulls` keeps each node pulling the images
+# of the other nodes meanwhile.
 
 
 def test_a_rolling_upgrade_fails_no_pull(cluster: Cluster, rykte: Release) -> None:
@@ -727,17 +754,17 @@ def test_a_rolling_upgrade_fails_no_pull(cluster: Cluster, rykte: Release) -> No
     assert rykte.mirror_pod_names().isdisjoint(old_pods)
 
 
-def test_mirrors_that_are_turned_off_leave_pulls_to_the_registry_and_stay_off_through_an_upgrade(
-    cluster: Cluster, rykte: Release
-) -> None:
+def test_mirrors_that_are_turned_off_stay_off_through_an_upgrade(cluster: Cluster, rykte: Release) -> None:
     rykte.ensure_installed(LISTED_REGISTRIES | NEW_POD_ANNOTATION)  # the annotation saves a restart after the last test
     image = push_data_image(cluster, "off-host-port")
 
+    # Without mirrors, each node downloads the layer from the registry.
     rykte.turn_off()
     for node in cluster.nodes.values():
         pull(node, image.name)
     assert cluster.sent_bytes(image.layer) == len(NODES) * len(image.layer.content)
 
+    # `turn_off` has bound the DaemonSet to a node that does not exist, and the upgrade must not undo that.
     rykte.install(NODE_PORT_WITH_SURGE)
     assert rykte.kubectl("get", "daemonset/rykte", "--output=jsonpath={.spec.template.spec.nodeName}") == "turned-off"
     assert rykte.mirror_pods() == []
@@ -757,7 +784,7 @@ def test_an_upgrade_with_surge_fails_no_pull_even_while_the_registry_is_down(clu
     assert rykte.mirror_pod_names().isdisjoint(old_pods)
 
 
-def test_with_a_node_port_pulls_work_while_the_mirrors_are_off_and_so_does_the_uninstall(
+def test_with_a_node_port_pulls_and_the_uninstall_need_no_running_mirror(
     cluster: Cluster, rykte: Release, original_certs_dirs: CertsDirs
 ) -> None:
     rykte.ensure_installed(NODE_PORT_WITH_SURGE | NEW_POD_ANNOTATION)  # the annotation saves a restart here too
@@ -773,9 +800,12 @@ def test_with_a_node_port_pulls_work_while_the_mirrors_are_off_and_so_does_the_u
 
 
 # --- Other ways to install
+#
+# Whichever tool installs the chart, an uninstall must restore each node's certs.d, the directory of its hosts.toml
+# files.
 
 
-def test_the_oldest_helm_installs_on_a_few_nodes_shows_the_reports_and_uninstalls(
+def test_the_oldest_helm_can_install_test_and_uninstall_the_chart(
     cluster: Cluster, rykte: Release, original_certs_dirs: CertsDirs
 ) -> None:
     rykte.ensure_uninstalled()
@@ -799,6 +829,7 @@ def test_the_oldest_helm_installs_on_a_few_nodes_shows_the_reports_and_uninstall
 def test_the_chart_works_with_serf_agents_from_install_to_uninstall(
     cluster: Cluster, rykte: Release, original_certs_dirs: CertsDirs
 ) -> None:
+    """As an option, HashiCorp's Serf does the gossip between the mirrors, in place of Rykte's own code."""
     rykte.ensure_uninstalled()
     agent_repository, _, agent_tag = cluster.push(program_image(program("serf")), "test/serf").rpartition(":")
     values = LISTED_REGISTRIES | {

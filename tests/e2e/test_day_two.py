@@ -1,11 +1,12 @@
 """What happens to a kubeadm cluster after the install: an outage, a scale-down, tenants, bad upgrades and quotas.
 
-The tests share one cluster, and each begins by asking for the values of the chart that it needs. Two terms:
+The chart runs a *mirror* on each node, which containerd asks for images before it asks the registry. So a broken or
+hijacked mirror could affect every pull. These tests check that pulls stay safe, and that the operator's tools say what
+is wrong: `kubectl rykte status`, `kubectl rykte doctor` and `helm test`.
 
-- The *remover* is the Deployment `rykte-untaint`, which only the values for autoscaled clusters have. It takes the
-  start-up taint off a new node once the node's mirror is ready.
-- The *tenant* is a user with the role `edit` in the namespace `default`. A Service of the tenant could take the
-  mirror's port, and so receive containerd's requests. The chart's admission policies refuse such Services.
+The tests share one cluster and one Helm release, the fixture `rykte`. Each begins by asking for the values of the chart
+that it needs, often those for autoscaled clusters. With these, the mirrors run in the host's network, and a new node
+has a start-up taint until its mirror is ready. The Deployment `rykte-untaint`, the *remover*, then takes the taint off.
 """
 
 import json
@@ -89,6 +90,9 @@ def wait_until_plugin_fails_with(cluster: Cluster, command: str, text: str, time
 
 
 # --- An outage and a scale-down
+#
+# In an outage, a node gets a tag's image from another node, even if the tag has since moved. The node then keeps that
+# old image, so the docs have a runbook that finds and updates such nodes.
 
 
 def deploy_app_on(cluster: Cluster, node: str, image: str) -> None:
@@ -174,11 +178,11 @@ def test_all_checks_pass_after_a_node_was_drained_and_deleted(cluster: Cluster, 
     cluster.kubectl("drain", "n3", "--ignore-daemonsets")
     cluster.delete("n3")
 
-    # The checks pass before the gossip has noticed the loss.
+    # The checks pass before the other mirrors have noticed the loss. An empty error means that the command has passed.
     assert cluster.kubectl_error("rykte", "status") == ""
     assert cluster.kubectl_error("rykte", "doctor") == ""
 
-    # They also pass when the gossip lists n3 as a failed member.
+    # They also pass when the other mirrors list n3 as a failed member.
     rykte.wait_until_ready()
     members = rykte.ask_mirror("n1", "members")["members"]
     assert "n3" in {member["node"] for member in members if member["state"] == "failed"}
@@ -188,6 +192,10 @@ def test_all_checks_pass_after_a_node_was_drained_and_deleted(cluster: Cluster, 
 
 
 # --- The rights of the tenant and the remover
+#
+# The *tenant* is a user with the role `edit` in the namespace `default`. A Service of the tenant could take the
+# mirror's port, and so receive containerd's requests. And the remover's right to patch Nodes would allow far more than
+# removing a taint. The chart's admission policies forbid both.
 
 
 def apply_tenants_service(cluster: Cluster, name: str, port: int, **spec_fields: Any) -> None:
@@ -215,6 +223,7 @@ def test_a_tenant_cannot_take_a_nodes_port(cluster: Cluster, rykte: Release) -> 
     apply_tenants_service(cluster, "internal", MIRROR_PORT)
 
     # But neither a new Service nor a changed one gets that port on a node's address.
+    # The three ports are those for images, for metrics, and for the mirrors' messages to each other.
     refusal = r"Rykte uses the ports \[7950,7951,7946\]"
     for name in ("new", "external", "internal"):
         with pytest.raises(CommandFailed, match=refusal):
@@ -260,6 +269,7 @@ def test_the_remover_may_only_remove_its_taint(cluster: Cluster, rykte: Release)
         as_remover = f"--as=system:serviceaccount:{account}"
         return cluster.kubectl_error(as_remover, "patch", "node/victim", "--type=json", "-p", json.dumps(operations))
 
+    # Each patch also removes the start-up taint, so that only the additional change can be the reason for a refusal.
     for attack, (path, value) in FORBIDDEN_NODE_CHANGES.items():
         forbidden_change = {"op": "add", "path": path, "value": value}
         assert "may only remove the taint" in error_of_patch(remove_start_up_taint, forbidden_change), attack
@@ -271,9 +281,11 @@ def test_the_remover_may_only_remove_its_taint(cluster: Cluster, rykte: Release)
 
 
 # --- Upgrades that go wrong
+#
+# A bad upgrade must be visible, with its cause, and must not take away what still works.
 
 
-def test_a_new_remover_without_rights_does_not_replace_the_old_ones(cluster: Cluster, rykte: Release) -> None:
+def test_a_remover_without_rights_does_not_replace_the_working_replicas(cluster: Cluster, rykte: Release) -> None:
     ensure_autoscaled_values(rykte)
     cluster.kubectl("delete", "clusterrolebinding/rykte-rykte-untaint")
 
@@ -344,7 +356,7 @@ def test_an_upgrade_that_cannot_write_hosts_toml_stays_unready_and_says_why(clus
     assert [pod for pod in rykte.mirror_pods() if pod.is_ready] == []
 
 
-def test_after_a_rollback_that_deletes_the_remover_a_tainted_node_is_reported(cluster: Cluster, rykte: Release) -> None:
+def test_a_tainted_node_is_reported_after_a_rollback_deletes_the_remover(cluster: Cluster, rykte: Release) -> None:
     # Any revision with the remover will do, even a broken one, since that is what operators roll back from.
     if "rykte-untaint" not in rykte.kubectl("get", "deployments"):
         ensure_autoscaled_values(rykte)
@@ -411,9 +423,7 @@ def limit_range_and_quota(cluster: Cluster, rykte: Release) -> Iterator[None]:
         rykte.kubectl("delete", "limitrange/min", "quota/all")
 
 
-def test_a_limit_range_and_a_quota_admit_the_mirrors_the_test_and_the_uninstall(
-    cluster: Cluster, rykte: Release
-) -> None:
+def test_a_limit_range_and_a_quota_admit_an_existing_releases_pods(cluster: Cluster, rykte: Release) -> None:
     rykte.ensure_installed(BASE_VALUES)
 
     with limit_range_and_quota(cluster, rykte):
@@ -436,6 +446,7 @@ def test_a_limit_range_and_a_quota_admit_a_new_install(cluster: Cluster, rykte: 
 
 
 def test_an_air_gap_stays_closed_while_the_mirrors_stop_and_start(cluster: Cluster, rykte: Release) -> None:
+    """If a stopping mirror took itself out of hosts.toml, containerd would go to the registry, which is forbidden."""
     rykte.ensure_installed(AIR_GAP)
     image = push_data_image(cluster, "outside")  # only the registry has it
 

@@ -1,8 +1,11 @@
 """Checks with a real kubelet what `app/retention/room.py` assumes about it.
 
-When a disk fills up, the kubelet deletes unused images, and the mirror drops the layers that it has kept. The kubelet
-must act first, or unused images would push out layers that peers need. With the defaults of both, the kubelet should
-begin below 16 % of free space, and the mirror at its *reserve* of 15.5 %.
+Rykte's *mirror* keeps layers on a node's disk, so that other nodes can fetch them. When the disk fills up, the kubelet
+deletes unused images, and the mirror drops these layers. The kubelet must act first, or unused images would push out
+layers that other nodes need.
+
+With the defaults of both, the kubelet should begin below 16 % of free space, and the mirror at its *reserve* of 15.5 %.
+So the test fills a disk to a point between the two, and expects the kubelet to act.
 """
 
 import json
@@ -103,4 +106,4 @@ def test_the_kubelet_deletes_images_before_the_mirror_would_drop_a_layer() -> No
                 timeout_s=30,
             )
 
-        assert bytes_above_reserve(small_disk) > 0
+        assert bytes_above_reserve(small_disk) > 0  # a mirror would not have dropped anything yet

@@ -1,11 +1,13 @@
 """`kubectl rykte pre-pull WORKLOAD IMAGE` on a kubeadm cluster.
 
-The command brings an image to a workload's nodes before an update. It creates a DaemonSet whose pods pull the image,
-waits for them, and deletes the DaemonSet. It fails only if a kubelet can't pull. If the cluster has no room for its
-pods, it warns and exits with 0, so that the update can still begin.
+During an update, each new pod has to wait for its image. This command brings the image to the workload's nodes
+beforehand: `kubectl rykte pre-pull deployment/web web:2` creates a DaemonSet whose pods pull `web:2`, waits for them,
+and deletes the DaemonSet. It fails only if a kubelet can't pull. If the cluster has no room for its pods, it warns and
+exits with 0, so that the update can still begin.
 
-The tests run the command as a tenant. They share one cluster, whose fixture describes the workloads, and each test
-removes the quotas, pods and nodes that it has added.
+The tests run the command as `tenant`, a user who may only edit the namespace `default`. They share one cluster with the
+nodes n1 and n2 and two workloads: the DaemonSet `agent`, which has the registry's pull secret, and the Deployment
+`web`, which has one pod and no secret. Each test removes the quotas, pods and nodes that it has added.
 """
 
 import json
@@ -186,6 +188,7 @@ def test_the_registry_sends_one_copy_and_the_update_pulls_nothing(cluster: Clust
         cluster.kubectl("rollout", "status", "daemonset/agent")
 
     assert output.endswith(SUCCESS_LINE)
+    # The registry has sent the layer once, so the second node has got it from the first, through Rykte.
     assert cluster.sent_bytes(layer) == len(layer.content)
     events = cluster.kubectl("describe", "pods", "--selector=app=agent")
     assert events.count("already present on machine") == len(NODES)
@@ -225,7 +228,7 @@ def test_with_a_selector_the_images_go_to_the_matching_nodes(cluster: Cluster, p
 # --- Pulls that fail, and runs that are cut short
 
 
-def test_a_wrong_name_or_a_missing_secret_fails_the_command_and_leaves_the_workloads_alone(
+def test_a_pull_error_fails_the_command_without_touching_the_workloads(
     cluster: Cluster, pre_pull: PrePullCommand
 ) -> None:
     def workload_pod_uids() -> list[str]:
@@ -294,20 +297,21 @@ def test_the_timeout_ends_a_hanging_pull_with_a_warning(cluster: Cluster, pre_pu
     assert re.search("still lack the images after 3 s.* would not have been noticed", output)
 
 
-def test_of_two_simultaneous_runs_for_a_workload_one_works_and_neither_fails(
-    cluster: Cluster, pre_pull: PrePullCommand
-) -> None:
+def test_two_simultaneous_runs_for_one_workload_both_exit_with_0(cluster: Cluster, pre_pull: PrePullCommand) -> None:
     images = [push_small_image(cluster, "pipeline-a"), push_small_image(cluster, "pipeline-b")]
 
     outputs = at_once(lambda image: pre_pull.run("daemonset/agent", image), images)
 
+    # The runs compete for the same DaemonSet, so only one of them is sure to bring its image.
     assert any(output.endswith(SUCCESS_LINE) for output in outputs)
 
 
 # --- DaemonSets that stay
+#
+# The kubelet deletes unused images, so a user can keep the DaemonSet, whose pods then keep the images in use.
 
 
-def test_a_printed_or_kept_daemon_set_gets_ready_and_never_runs_a_program_of_its_image(
+def test_a_lasting_daemon_set_never_runs_a_program_of_the_pulled_image(
     cluster: Cluster, pre_pull: PrePullCommand
 ) -> None:
     """A pod that stays needs a program that sleeps. That comes from Rykte's image, since the pulled one may be evil."""
@@ -337,6 +341,8 @@ def test_a_printed_or_kept_daemon_set_gets_ready_and_never_runs_a_program_of_its
 
 
 # --- Clusters with little room
+#
+# A pre-pull only saves time. So it must not block an update, or take the place of a real pod.
 
 
 def test_the_nodes_take_turns_if_the_quota_has_room_for_one_pod(cluster: Cluster, pre_pull: PrePullCommand) -> None:
@@ -361,7 +367,7 @@ def test_a_full_quota_is_only_a_warning(cluster: Cluster, pre_pull: PrePullComma
 
 
 @pytest.mark.parametrize("options", [pytest.param((), id="its nodes"), pytest.param(("--all-nodes",), id="all nodes")])
-def test_a_hanging_pre_pull_gives_its_place_in_the_quota_to_a_real_pod(
+def test_a_hanging_pre_pull_yields_its_quota_to_a_real_pod(
     cluster: Cluster, pre_pull: PrePullCommand, options: tuple[str, ...]
 ) -> None:
     with quota(cluster, f"pods={WORKLOAD_POD_COUNT + 1}"), registry_hanging(cluster):

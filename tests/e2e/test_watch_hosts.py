@@ -1,8 +1,11 @@
 """The chart's container `watch-hosts`, which adds the mirror to a node's hosts.toml files until its pod stops.
 
-The tests run the container's command as process 1 of a PID namespace, with only the capabilities that the chart gives
-it. The command runs this checkout instead of the image. There is no cluster, so a test can choose the moment of a
-signal.
+The hosts.toml files in the directory certs.d tell containerd where to pull from. `watch-hosts` edits them so that
+containerd first asks the *mirror*, Rykte's server on the node. The files belong to the node's operator, so they must be
+restored exactly, whoever owns them and however the container ends.
+
+The tests run the container's command from this checkout as process 1 of a PID namespace, with only the capabilities
+that the chart gives it. There is no cluster, so a test can choose the moment of a signal.
 """
 
 import os
@@ -73,7 +76,7 @@ def signal_process_1(unshare: "subprocess.Popen[bytes]", signal_number: signal.S
     os.kill(int(only_child), signal_number)
 
 
-def test_a_sigterm_while_python_starts_ends_the_container_before_it_writes_files(tmp_path: Path) -> None:
+def test_an_early_sigterm_ends_the_container_before_any_file_is_written(tmp_path: Path) -> None:
     """Process 1 ignores each signal for which it has no handler yet, so it could go on until it is killed."""
     # The command reads containerd's configuration first, and a pipe in its place holds the command there.
     config = tmp_path / "config.toml"
@@ -112,7 +115,7 @@ def add_mirror_and_end_with(signal_number: signal.Signals, certs_dir: Path) -> N
     directory = certs_dir.parent
     with running_watch_hosts(directory) as unshare:
         wait_until("watch-hosts has written its last file", (directory / ROUTES_FILE).exists, timeout_s=30)
-        assert "127.0.0.1" in (certs_dir / "_default/hosts.toml").read_text()
+        assert "127.0.0.1" in (certs_dir / "_default/hosts.toml").read_text()  # the mirror's address
         # A registry's own file hides `_default`, so it needs a copy of the user's host.
         assert "cache.test" in (certs_dir / USED_REGISTRY / "hosts.toml").read_text()
 

@@ -1,4 +1,8 @@
-"""The images, pulls and pods that tests run on a cluster, and outages of their registry."""
+"""The images, pulls and pods that tests run on a cluster, and outages of their registry.
+
+A cluster has two registries. `cluster.system` has the images of Kubernetes and Rykte. This module uses only the other
+one, `cluster.upstream`, *the workloads' registry*, so a test can break it without harming the cluster itself.
+"""
 
 import json
 import random
@@ -33,7 +37,10 @@ class PushedImage(NamedTuple):
 
 
 def push_runnable_image(cluster: Cluster, repository: str, ballast_bytes: int = 6 * MEBIBYTE) -> PushedImage:
-    """Push `test/<repository>:1`, whose container only waits. No other repository has its layer."""
+    """Push `test/<repository>:1`, whose container only waits. No other repository has its layer.
+
+    The layer is padded with `ballast_bytes` of random data.
+    """
     image = pause_image(random.Random(repository).randbytes(ballast_bytes))
     return PushedImage(cluster.push(image, f"test/{repository}"), image.layers[0])
 
@@ -48,6 +55,7 @@ def push_data_image(cluster: Cluster, repository: str) -> PushedImage:
 def registry_refusing(cluster: Cluster, nodes: Iterable[str]) -> Iterator[None]:
     """Let the workloads' registry refuse the connections of these nodes during the block."""
     for node in nodes:
+        # This `namespace` is the registry's network namespace. Only connections from the node's address are redirected.
         cluster.upstream.namespace.redirect(UPSTREAM_PORT, CLOSED_PORT, cluster.nodes[node].namespace.address)
     try:
         yield

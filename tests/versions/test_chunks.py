@@ -1,9 +1,11 @@
 """A containerd that downloads a layer in several chunks at once (an option of 2.1 and later) works with the mirror.
 
-If a chunk fails, the whole pull fails, and containerd asks no other host. So the mirror responds to the first request,
-for `bytes=0-`, with the whole layer. containerd then uses a single stream, which it can resume from another host.
+The *mirror* is Rykte's server on a node. containerd asks it first, and it fetches a layer from a *holder* (or *peer*),
+another node that has the image. A holder can vanish at any time. But if a chunk fails, the whole pull fails, and
+containerd asks no other host. So the mirror responds to the first request, for `bytes=0-`, with the whole layer.
+containerd then uses a single stream, which it can resume from another host.
 
-A *holder* is a node that has the image. The tests share one lab, so each has an image and a tag of its own.
+The tests share one lab with the nodes n1 to n3, so each has an image and a tag of its own.
 """
 
 import math
@@ -94,7 +96,7 @@ def test_a_peer_sends_a_layer_in_one_stream(lab: Lab) -> None:
     assert count_single_streams(puller) > single_streams_before
 
 
-def test_the_rest_of_a_layer_comes_from_the_registry_in_chunks_if_its_only_holder_dies(lab: Lab) -> None:
+def test_the_registry_sends_the_remaining_chunks_if_the_only_holder_dies(lab: Lab) -> None:
     image = push_image(lab, tag="lost")
     holder = lab.nodes["n1"]
     puller = lab.nodes["n3"]
@@ -113,10 +115,11 @@ def test_the_rest_of_a_layer_comes_from_the_registry_in_chunks_if_its_only_holde
     assert puller.has_whole(image)
     new_requests = lab.upstream.requests()[earlier_request_count:]
     chunks_of_whole_layer = LAYER_BYTES // CHUNK_BYTES
+    # More than one shows that containerd uses chunks again. Fewer than all shows that it has kept the holder's bytes.
     assert 1 < count_chunks(new_requests, image) < chunks_of_whole_layer
 
 
-def test_a_peer_completes_the_layer_of_a_cancelled_pull_while_the_registry_is_down(lab: Lab) -> None:
+def test_a_peer_completes_a_cancelled_pull_while_the_registry_is_down(lab: Lab) -> None:
     image = push_image(lab, tag="down")
     reference = f"team/chunks@{image.digest}"
     holder = lab.nodes["n1"]

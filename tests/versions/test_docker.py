@@ -1,7 +1,11 @@
 """The mirror works with Docker Engine and its containerd image store, set up as in docs/how-to/docker.md.
 
-Docker uses containerd's hosts.toml and content store, but pulls by itself and not through CRI. The tests share two
-hosts: the *holder*, whose Docker gets each image first, and the *puller*, which should then get it from the holder.
+The *mirror* is Rykte's server on a host, which fetches images from a *peer*, another host's mirror. Docker uses
+containerd's hosts.toml and content store, so it can use the mirror too. But it pulls by itself and not through CRI, so
+the tests with Kubernetes' way of pulling don't cover it.
+
+The tests share two hosts: the *holder*, whose Docker gets each image first, and the *puller*, which should then get it
+from the holder.
 """
 
 from collections.abc import Callable, Iterator
@@ -82,7 +86,7 @@ def hosts(shared_lab: Lab) -> Iterator[HostPair]:
 
 
 def wait_for_findings(node: Node, expected: set[str]) -> None:
-    """Wait until the node's doctor finds exactly these faults, apart from its general notice about Docker's outages."""
+    """Wait until `rykte doctor` reports exactly these faults, apart from its general notice about Docker's outages."""
 
     def finding_names() -> set[str]:
         return {finding["name"] for finding in node.rykte.diagnose()["findings"]} - {"docker-outages-unnoticed"}
@@ -113,7 +117,7 @@ def test_a_push_reaches_the_registry_although_the_mirror_is_first_in_hosts_toml(
 
 
 @pytest.mark.parametrize("download", [pull, build])
-def test_the_rest_comes_from_the_registry_if_the_holder_is_much_too_slow(hosts: HostPair, download: Download) -> None:
+def test_the_registry_takes_over_from_a_much_too_slow_holder(hosts: HostPair, download: Download) -> None:
     repository = f"late-{download.__name__}"
     image = hosts.share_new_image(repository, by=download, mebibytes=30)
     count_fallbacks = partial(hosts.puller.node.rykte.read_metric, "rykte_pulls_total", outcome="done", fell_back="yes")
@@ -134,10 +138,11 @@ def test_the_rest_comes_from_the_registry_if_the_holder_is_much_too_slow(hosts: 
     )
 
 
-def test_a_repeated_pull_gets_a_stale_tag_from_the_peer_while_the_registry_is_down(hosts: HostPair) -> None:
+def test_in_an_outage_a_repeated_pull_gets_the_tag_from_the_peer(hosts: HostPair) -> None:
     image = hosts.share_new_image(STALE_REPOSITORY, mebibytes=1)
     wait_until_known(f"{REGISTRY}/{STALE_REPOSITORY}:v1", holder=hosts.holder.node, at=hosts.puller.node)
 
+    # With `--stale-tags`, the mirror resolves a tag when a failed pull is repeated. So the first pulls may fail.
     hosts.lab.upstream.process.kill()
     try:
         wait_until("one of Docker's pulls succeeds", partial(pull, hosts.puller, STALE_REPOSITORY), timeout_s=20)

@@ -1,8 +1,9 @@
 """Nodes share a download even if it takes longer than containerd waits for the head of a response.
 
-When all nodes pull a new image at once, one of them downloads it from the registry, three layers at a time. Meanwhile,
-the other nodes' containerds already wait at their mirrors for the later layers. If a mirror stayed silent for that
-long, its containerd would give up, and download a copy of its own.
+Each containerd pulls through the *mirror*, Rykte's server on its node. When all nodes pull a new image at once, one of
+them downloads it from the registry, three layers at a time, and the others copy from that node. So with six layers, the
+other containerds wait at their mirrors for the last three until the first three are done. If a mirror stayed silent for
+that long, its containerd would give up, and download a copy of its own.
 """
 
 import time
@@ -18,7 +19,7 @@ _HEAD_TIMEOUT_S = 30
 
 
 @pytest.mark.containerd("containerd-2.4")
-def test_nodes_stay_with_their_mirrors_for_layers_whose_download_begins_after_the_timeout(shared_lab: Lab) -> None:
+def test_nodes_share_layers_whose_download_begins_after_containerds_timeout(shared_lab: Lab) -> None:
     shared_lab.repair_and_start()
     shared_lab.start_mirrors()
     image = Image.of("herd/long", *[13 * MEBIBYTE] * 6)
@@ -26,11 +27,11 @@ def test_nodes_stay_with_their_mirrors_for_layers_whose_download_begins_after_th
     registry_host.slow_down(megabit_per_s=8)  # needs 41 s for the first three layers
 
     pulls_by_node = pull_everywhere(shared_lab, image)
-    time.sleep(_HEAD_TIMEOUT_S + 4)
+    time.sleep(_HEAD_TIMEOUT_S + 4)  # past the timeout, but before the first three layers are done
     registry_host.slow_down(megabit_per_s=100)  # the timeout has passed, so the rest may be quick
 
     for node, (pull,) in pulls_by_node.items():
-        assert pull.outcome().message == ""
+        assert pull.outcome().message == ""  # no error
         assert node.has_whole(image)
     # The ideal is six downloads, but a stalled machine may cause a few more. If the nodes had given up, the first three
     # layers would be sent once, and the last three to each of the three nodes.

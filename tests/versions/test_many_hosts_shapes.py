@@ -1,7 +1,11 @@
 """Adding the mirror to an operator's hosts.toml does not change how containerd uses the operator's own hosts.
 
-Each seed generates another hosts.toml. `tests/integration/judge.py` lets a real containerd pull with it, with and
-without the mirror's blocks, and compares the requests.
+A hosts.toml lists the hosts that containerd asks for an image, such as a company's cache. Rykte adds its server on the
+node, the *mirror*, twice: before these hosts, and after them for the case that all have failed. containerd must still
+ask the operator's hosts as before, whatever the file looks like.
+
+So each seed generates another hosts.toml. The `Judge` lets a real containerd pull with it, with and without the
+mirror's entries, and fails if the requests differ in any other way.
 """
 
 from contextlib import closing
@@ -20,7 +24,7 @@ _SEEDS_PER_TEST = 50
 
 @pytest.mark.containerd("containerd-1.7", "containerd-2")
 @pytest.mark.parametrize("first_seed", _SEEDS[::_SEEDS_PER_TEST])
-def test_containerd_asks_the_operators_hosts_as_before_and_the_mirrors_last_entry_after_them(
+def test_containerd_asks_the_operators_hosts_as_it_did_without_the_mirror(
     release: Release, tmp_path: Path, first_seed: int
 ) -> None:
     with closing(Judge(release, tmp_path)) as judge:

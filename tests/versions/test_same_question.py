@@ -1,4 +1,9 @@
-"""A repeated request gets the same response: nothing that a mirror learns from the first request causes a 404 later."""
+"""A repeated request for a blob gets the same response as the first.
+
+The *mirror*, Rykte's server on a node, fetches a blob from a *holder*, another node that has it. In doing so it learns
+about the holders, and nothing that it learns may cause a 404 for the next request. So one node, the *asker*, downloads
+each layer of an image twice, while the number of holders grows from one to three.
+"""
 
 import pytest
 
@@ -8,20 +13,20 @@ from lab.nodes.node import Node
 from lab.waiting import wait_until_equal
 
 REPOSITORY = "team/asked-twice"
-#: Many small layers, so that a rare failure shows too.
+#: 144 small layers, each of another size. There are so many that a rare failure shows too.
 IMAGE = Image.of("asked-twice", *range(1000, 1144))
 
 
 def wait_until_holders_are_known(asker: Node, holders: list[Node]) -> None:
-    """Wait until the asker's directory names exactly these holders for each layer."""
+    """Wait until the asker's mirror knows exactly these holders for each layer."""
     names = {holder.name for holder in holders}
 
-    def first_other_holders() -> set[str]:
+    def first_unexpected_holders_or_expected() -> set[str]:
         # The last layer is likely to be announced last, so starting there saves requests.
         known_holders = (asker.rykte.holders(layer.digest) for layer in reversed(IMAGE.layers))
         return next((known for known in known_holders if known != names), names)
 
-    wait_until_equal("the known holders of each layer", first_other_holders, names, timeout_s=15)
+    wait_until_equal("the known holders of each layer", first_unexpected_holders_or_expected, names, timeout_s=15)
 
 
 def download_status(asker: Node, digest: str) -> int:
