@@ -68,7 +68,7 @@ def test_a_lease_expires_ten_seconds_after_its_version_was_first_seen(election: 
     assert taken["spec"]["leaseTransitions"] == 5
 
 
-def test_an_invalid_duration_in_the_lease_counts_as_ten_seconds(election: Election) -> None:
+def test_an_invalid_duration_in_the_lease_is_ignored(election: Election) -> None:
     lease = _lease(leaseDurationSeconds="x")
 
     for now in (0.0, 5.0, 9.0):
@@ -231,8 +231,8 @@ def test_only_the_faster_of_two_candidates_gets_the_lease(server: FakeKubernetes
 
 
 # -- candidates that poll at random times --
-# A candidate polls at least every 3 s here, and writes within 1 s. So a takeover needs about 15 s at most: up to 3 s
-# to see the last renewal, 10 s for the expiry, and the next poll. The first 10 s of each test elect a holder.
+# A candidate polls at least every 3 s here, and writes within 1 s. A takeover consists of one poll to see the last
+# renewal, 10 s for the expiry, and the next poll with its write. The first 10 s of each test elect a holder.
 
 
 @dataclass
@@ -314,7 +314,7 @@ def test_the_holder_keeps_the_lease_through_an_outage_of_the_api_server(
     simulation.run(seconds=outage_s)
     for candidate in simulation.candidates:
         candidate.can_reach_server = True
-    simulation.run(seconds=4.0)  # long enough for each candidate to read and write once
+    simulation.run(seconds=4.0)  # long enough for each candidate to poll, and for the holder to renew
 
     assert simulation.holders() == holders_before
     assert server.objects[LEASE_PATH]["spec"]["leaseTransitions"] == 0

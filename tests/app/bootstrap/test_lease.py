@@ -177,7 +177,7 @@ def test_the_lease_of_another_program_is_an_error_and_stays_unchanged(cluster: C
 
 
 @may_leave_a_socket_open
-def test_a_candidate_keeps_polling_until_the_api_server_allows_the_requests(cluster: Cluster) -> None:
+def test_a_candidate_keeps_polling_despite_refused_requests(cluster: Cluster) -> None:
     cluster.allow_only(rbac_verbs=set())
     node = cluster.add_node(1, poll_interval_s=0.001)
 
@@ -239,7 +239,7 @@ def test_a_holder_outside_of_the_cluster_is_joined_at_once(
     newcomer.start(Recorder())
     cluster.add_node(new_number).poll_lease()
 
-    # Step 5: n2 begins to poll. As a candidate from the start, it would have taken the Lease itself.
+    # Step 5: n2 begins to poll. As a candidate from the start, it could have taken the Lease itself.
     n2.is_candidate = lambda: True
     # One poll should be enough. The limit of 20 only ends the wait if the test fails.
     last_allowed_poll = cluster.request_count("GET") + 20
@@ -345,7 +345,7 @@ def test_the_lease_gets_the_address_of_the_serf_agent(monkeypatch: pytest.Monkey
     config = Config.from_options({**LEASE_OPTIONS, "engine": "serf", "node_name": "n1", "gossip_addr": ":1"})
 
     bootstrapper = lease_bootstrapper(config, agent, account=tmp_path)
-    bootstrapper.stop()  # must not fail, although the agent has not started
+    bootstrapper.stop()  # must also work before the agent starts, while its address is unknown
     no_lease = None
     lease = bootstrapper.election.lease_to_write(no_lease, datetime.now(UTC), is_candidate=True)
 

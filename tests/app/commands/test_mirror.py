@@ -5,7 +5,7 @@ The *mirror* is Rykte's registry server on a node. containerd asks it for images
 `add` writes the mirror into these files, and `remove` takes it out. `add --registry a.test` gives these hosts, which
 containerd tries in order:
 
-    [host."http://127.0.0.1:1"]            the mirror's first entry, which serves content
+    [host."http://127.0.0.1:1"]            the mirror's first entry, for content and tags
     [host."https://a.test"]                the registry itself
     [host."http://127.0.0.1:1/last/v2"]    the mirror's last entry, which resolves tags if the registry has failed
 

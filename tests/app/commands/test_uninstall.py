@@ -162,7 +162,7 @@ def test_the_error_says_what_happens_on_the_nodes_that_are_not_cleaned() -> None
 
 
 def test_the_error_says_so_if_the_cleaner_has_no_pods() -> None:
-    """A quota can keep the DaemonSet from creating its pods."""
+    """A quota can keep the DaemonSet from creating its pods. The error must not claim then that they have run."""
     api = ScriptedApi(cleaner_polls=[_cleaner(ready=0, of=3)])
 
     assert "0 of 3 nodes cleaned after 30 s; no unfinished pod was found" in _error_after_timeout(api)
@@ -179,7 +179,7 @@ def test_the_error_says_so_if_the_cleaner_has_no_pods() -> None:
         ),
     ],
 )
-def test_a_node_counts_as_cleaned_once_all_init_containers_have_succeeded(
+def test_the_error_leaves_out_a_node_whose_init_containers_have_all_succeeded(
     init_states_on_n2: list[Document], not_cleaned: str
 ) -> None:
     """The pod may still be pending then. A webhook may have added an init container, so one success is not enough."""

@@ -7,8 +7,8 @@ several platforms' manifests, to which the name points. The inventory then hides
 The inventory's owner, a store, records each change in it and then calls `report_changes`. That reads the manifests of
 new names, and reports what is new: `BlobAdded`, `BlobRemoved`, and `Tagged` or `Untagged` for a name.
 
-The fixture `store` is a minimal owner, which starts empty and keeps its files in a dict. Its methods make one change,
-and return the reports that the change has caused. So `== []` means that nothing was reported.
+The fixture `store` is a minimal owner, which starts empty and keeps its files in a dict. Most of its methods make a
+change, and return the reports that it has caused. So `== []` means that nothing was reported.
 """
 
 import json
@@ -294,7 +294,7 @@ def test_layers_join_the_image_when_their_manifest_arrives(store: MinimalStore) 
 
 
 def test_layers_stay_in_the_image_after_their_manifest_is_deleted(store: MinimalStore) -> None:
-    """The return of the amd64 manifest makes the inventory read the index again, while the arm64 manifest is gone."""
+    """Both manifests are deleted. The return of the amd64 one must not make the inventory forget the arm64 layers."""
     store.put_image(NAME, build_index({"linux/arm64": ARM_IMAGE, "linux/amd64": IMAGE}))
     assert store.inventory.repositories(ARM_IMAGE.layers[0].digest) == {REPOSITORY}
     store.drop_blob(ARM_IMAGE.digest)

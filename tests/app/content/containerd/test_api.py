@@ -25,7 +25,8 @@ DIGEST = Digest.of(b"x")
 def test_the_only_calls_that_write_are_those_in_the_security_policy() -> None:
     """SECURITY.md promises operators that we change containerd's state by these calls only.
 
-    A new call must be added there too. To find all calls, the test searches the source for their gRPC names.
+    A new call must be added there too, and needs care: `Images/Update`, for one, can crash containerd. To find all
+    calls, the test searches the source for their gRPC names.
     """
     package = Path(inspect.getfile(ContainerdApi)).parent
     source_code = "".join(path.read_text() for path in package.glob("*.py"))
@@ -64,7 +65,7 @@ def _image_event(name: str, namespace: str = "k8s.io") -> pb.Envelope:
 
 
 def test_events_of_other_namespaces_and_of_image_ids_are_ignored(api: ContainerdApi) -> None:
-    """Kubernetes also records each image under its id, "sha256:…", which is no name that a client could pull."""
+    """containerd's CRI plugin also records each image under its id, "sha256:…", which no client could pull."""
     events = [
         _image_event("r.test/y:1", namespace="other"),
         _image_event("r.test/x:1"),
@@ -90,7 +91,7 @@ def test_events_of_other_namespaces_and_of_image_ids_are_ignored(api: Containerd
 def test_leases_from_before_containerds_start_are_left_out(
     socket_path: Path, started_s_ago: int, expected_leases: set[str]
 ) -> None:
-    """A lease shows that a pull is running. One that is older than containerd's start was left behind by a crash.
+    """A running pull has a temporary lease. One that is older than containerd's start was left behind by a crash.
 
     If the clock has been set back, the start seems to be in the future. That must not hide the running pulls.
     """
