@@ -12,7 +12,7 @@ MIRRORS = Mirrors((MIRROR,))
 #: The token is the secret with which containerd identifies itself to the mirror.
 MIRRORS_WITH_TOKEN = Mirrors((MIRROR,), token="Bearer t")
 #: Other arguments for a second `add`. These mirrors resolve no tags, so their files list only them and the operator's
-#: hosts. Other files also list the registry, followed by the mirror once more.
+#: hosts. Most other files also list the server, followed by the mirror once more.
 OTHER_MIRRORS = Mirrors(("http://127.0.0.2:5000", MIRROR), resolve_tags=False)
 
 #: Stands for all registries that have no directory of their own.

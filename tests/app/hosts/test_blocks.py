@@ -179,7 +179,7 @@ def test_a_key_added_in_a_block_survives_only_in_the_operators_table() -> None:
 
 # -- the note --
 # The uninstall runs as root, and applies the note. Whoever can write the file could forge one, for example to get a
-# setuid file of root (4755). So a note counts only in a file that nobody else can write.
+# setuid file of root (4755). So its mode, owner and link count only in a file that nobody else can write.
 
 
 @pytest.mark.parametrize(

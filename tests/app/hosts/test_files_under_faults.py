@@ -2,7 +2,7 @@
 
 containerd reads a registry's hosts.toml from the directory of that name, or else from `_default`. So a new directory
 *hides* `_default`. `add` puts the *mirror*, which is Rykte on this node, first into these files, and `remove` restores
-them. Both return a change for each directory, with an outcome such as "written", and perhaps a message.
+them. Both return a list of changes, each with a directory, an outcome such as "written", and perhaps a message.
 
 Whatever happens, containerd must find valid files, and the operator must lose no setting. For example, if the process
 is killed in the middle of `add`, a later `remove` must still bring back each file exactly.
@@ -220,7 +220,7 @@ def test_add_changes_no_file_that_remove_could_not_restore(certs: Path) -> None:
 
 # -- a strict registry's directory can't be created --
 # The operator has declared strict.test *strict*: the mirror must never resolve its tags. Its own hosts.toml says so.
-# While that file is missing, containerd uses `_default` for it, so `_default` must forbid tags for all registries.
+# While that file is missing, containerd uses `_default` for it, so `_default` must not let the mirror resolve tags.
 
 STRICT_REGISTRIES = [Registry("strict.test", server=None)]
 STRICT_MIRRORS = Mirrors((MIRROR,), strict_prefixes=("strict.test/",))
@@ -270,7 +270,7 @@ def test_the_default_forbids_tags_while_a_strict_registry_lacks_its_directory(
 
 
 def test_a_full_disk_does_not_cost_an_air_gap_its_default(tmp_path: Path) -> None:
-    """`add` normally deletes a `_default` that it can't make safe. Here, containerd would then ask the registries."""
+    """If `add` can't rewrite `_default`, it normally takes the mirror out. containerd would then ask the registries."""
     HostsFiles(tmp_path).add([DEFAULT], AIR_GAP)
     before = snapshot_tree(tmp_path / "_default")
     files = HostsFiles(tmp_path, FullDisk(["strict.test", "_default"]))

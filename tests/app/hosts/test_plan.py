@@ -90,10 +90,10 @@ def test_the_file_in_the_default_directory_names_no_server() -> None:
 
 
 @pytest.mark.parametrize("registry", ["localhost:5000", DOCTOR_REGISTRY])
-def test_a_registry_that_is_local_to_the_node_gets_no_last_entry(registry: str) -> None:
-    """At the last entry, the mirror resolves a tag with the help of other nodes, which can't know these registries.
+def test_a_local_registry_and_the_doctors_registry_get_no_last_entry(registry: str) -> None:
+    """A last entry lets the cluster resolve tags during an outage, but it never resolves those of these registries.
 
-    `DOCTOR_REGISTRY` exists only inside the mirror, for the test image of `rykte doctor`.
+    `DOCTOR_REGISTRY` does not exist. `rykte doctor` pulls from it to test whether containerd asks the mirror.
     """
     assert list(_plan_settings(Registry.parse(registry))["host"]) == [MIRROR]
 
@@ -304,7 +304,7 @@ def test_a_host_written_without_a_table_header_stays_without_one(line: str, oper
 def test_the_mirror_of_another_node_is_recognized_by_its_token_and_dropped(header_template: str) -> None:
     """A boot script may name the mirrors of other nodes, for the pulls before this node's own mirror runs.
 
-    The cluster's key may have changed since, so any token in Rykte's format counts. The cache's token has another one.
+    The cluster's key may have changed since, so any token in Rykte's format counts. The cache's token lacks `rykte_`.
     """
     old_token_of_rykte = header_template.format(token=bearer_header(b"old"))
     other_token = header_template.format(token=f"Bearer {'0' * 64}")

@@ -5,10 +5,10 @@ registry and the operator's caches. Those hosts are the registry's route. To fin
 has containerd *check* it, with a *check file*: a hosts.toml that names only this host, with its certificates and
 headers. For example, a file for a.test with one cache gives two check files: for the cache, and for a.test itself.
 
-The mirror is usually in a file twice, and must not be checked. Its *plain entry* comes first, and is recognized by its
-secret token. Its *last entry* (`/last/v2`) follows all other hosts. A *single entry* (`/single/v2`) replaces both on
-nodes where the hosts' order can't be chosen. After all hosts, containerd asks the file's *server*: by default, the
-registry.
+The mirror is usually in a file twice, and must not be checked. Its *plain entry* comes first, and its *last entry*
+(`/last/v2`) follows all other hosts. A *single entry* (`/single/v2`) replaces both on nodes where the hosts' order
+can't be chosen. The mirror's address is recognized by such a suffix, by its token, or by Rykte's mark on the first
+host. After all hosts, containerd asks the file's *server*: by default, the registry.
 
 The tests also cover `lookup.py`, which reads the routes of a whole directory, and `checks.py`, which writes the files.
 """

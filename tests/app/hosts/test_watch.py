@@ -1,7 +1,7 @@
 """Tests for the *watch*, which keeps the mirror (Rykte on this node) in containerd's hosts.toml files.
 
 `rykte mirror add` writes the mirror into these files, but other programs rewrite them: k3s does at each restart. So the
-watch runs that command at its start, and again after each change, until `mirror remove` or a signal ends it.
+watch runs that command at its start, and again after each change, until `mirror remove`, a signal or a failure ends it.
 
 The watch polls the certs directory. A file may be half written, so the watch acts on a change only when that has
 *settled*, that is, when two polls in a row have seen the same. For example, a change just before the first poll causes

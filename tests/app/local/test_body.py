@@ -1,8 +1,8 @@
 """Tests for `LocalBody`, which sends a range of a blob's bytes (a `Span`) to a client's socket.
 
 It uses sendfile(2) if the blob has a file, and otherwise reads and writes the bytes itself. All requests share one
-thread, so a large layer must not hold up the others. A body therefore sends in *slices* of 1 MiB (`SLICE_BYTES`), and
-between them waits for its *turn*, which the `FairScheduler` gives to each running body.
+thread, so a large layer must not hold up the others. A body therefore sends in *slices*, normally of 1 MiB
+(`SLICE_BYTES`), between which other requests run. Bodies that use sendfile(2) take *turns*, by the `FairScheduler`.
 
 The digests of the blobs here count as checked. `test_body_during_verification.py` has the blobs that are still being
 hashed.
@@ -106,7 +106,7 @@ def test_exactly_the_requested_span_is_sent(span: Span, storage: str, tmp_path: 
 def test_a_body_that_runs_alone_has_larger_slices(
     other_bodies: int, slice_bytes: int, tmp_path: Path, connection: SocketPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Large slices are faster. They hold up nobody if no other body is running and the file is in the page cache."""
+    """Large slices are faster. A body uses them only if no other body is running and the file is in the page cache."""
     slice_sizes = []
     real_sendfile = os.sendfile
 
@@ -190,8 +190,8 @@ def test_a_client_that_reads_nothing_causes_a_timeout(tmp_path: Path, connection
 # -- taking turns --
 
 
-def test_the_first_slice_has_only_64_kib(tmp_path: Path, connection: SocketPair) -> None:
-    """A small first slice gives the client its first bytes soon, even if many bodies are waiting for their turn."""
+def test_the_first_slice_of_a_long_body_has_only_64_kib(tmp_path: Path, connection: SocketPair) -> None:
+    """A small first slice gives the client its first bytes soon."""
     sent_bytes_at_each_wait: list[int] = []
 
     class RecordingScheduler(FairScheduler):

@@ -1,6 +1,6 @@
 """Tests for sending a large blob while it is still being hashed (`body.py` with `verifier.py` and `hashing.py`).
 
-Before Rykte serves a blob from containerd's store for the first time, it checks the digest. This *verification* takes
+Rykte checks the digest of each blob in containerd's store that it does not trust yet. This *verification* can take
 seconds for a large layer, so the response begins meanwhile. A client must still never get all of a damaged blob. So the
 response's body keeps pace with the hashing, and holds back its last 128 KiB (`TAIL_BYTES`) until the result is known.
 If the digest is wrong, the body ends early, and the store *quarantines* the blob: it no longer offers it.

@@ -4,8 +4,8 @@ A request has two stages. `find` takes a `Query`, such as "the manifest docker.i
 content or None. The content's `open` then returns a body with a range of its bytes, or raises `SourceGone`. A query's
 `Kind` says whether the URL has `/manifests/` or `/blobs/`.
 
-The source must refuse two things that the store has: a manifest that is requested under the wrong repository, and
-content that is damaged. The sections below explain both.
+The source must refuse some things that the store has, such as a manifest that is requested under the wrong repository,
+and content that is damaged. The sections below explain both.
 
 The tests use a fake store in memory. `put_image` stores an image with its name, and `put_blob` a single blob, whose
 digest it returns. `receive` sends a body through a socket, and returns the bytes that arrived and the error, or None.
@@ -168,7 +168,7 @@ def test_a_manifest_is_found_only_under_its_own_repository(kind: Kind) -> None:
 def test_a_failed_read_does_not_give_a_manifest_away(
     monkeypatch: pytest.MonkeyPatch, failing_read: int, raises: bool
 ) -> None:
-    """The source reads a blob to learn its type. After a failed read, it must not take a manifest for a layer.
+    """The store reads a blob to learn its type. After a failed read, a manifest must not be taken for a layer.
 
     A layer is served under any repository, so that mistake would give the manifest to a request for nginx.
     """
@@ -262,7 +262,7 @@ def test_a_public_index_gives_no_access_to_a_private_manifest(kind: Kind, listed
 
 
 # -- opening, and damaged content --
-# A blob is *verified*, that is hashed, before it is first served. A small one is verified by `find`. For a large one,
+# A blob that is not trusted yet must be *verified*, that is hashed. A small one is verified by `find`. For a large one,
 # `open` starts the verification and waits up to `large_blob_timeout_s`. After that the response begins, and is cut
 # short if the digest turns out to be wrong.
 

@@ -1,11 +1,11 @@
 """Tests for `Verifier`, which finds out whether the blobs in containerd's store on this node are intact.
 
 containerd checks a blob's digest only when it downloads the blob. If the disk damages the file later, Rykte would hand
-the wrong bytes to other nodes. So it hashes each blob itself. Such a *verification* reads the blob in steps of up to
+the wrong bytes to other nodes. So it hashes blobs itself. Such a *verification* reads the blob in steps of up to
 8 MiB (`STEP_BYTES`), and ends with a *verdict*:
 
 - After `RIGHT`, the blob is *trusted*: it is served without more hashing until the *state* of its file changes, which
-  is what stat(2) says about the file.
+  is the file's device, inode, size and change time.
 - After `WRONG` or `UNREADABLE`, the blob is *quarantined*: the store acts as if it did not have it.
 
 The tests work on a `Node`, which has an empty fake store and a verifier. They also cover `hashing.py` and `rehash.py`.
@@ -170,7 +170,7 @@ def test_stop_ends_a_verification_during_its_pause() -> None:
 def test_the_steps_grow_only_while_the_disk_is_fast(
     monkeypatch: pytest.MonkeyPatch, slow_step_s: float, step_sizes_mib: list[int]
 ) -> None:
-    """Clients get bytes only after each step, and share the disk. So on a slow disk, long steps would starve them.
+    """A client gets bytes only after a step, and a peer gives up after 2 s without any. So slow steps must be small.
 
     The first step has 1 MiB, and a step after a fast one has 8 MiB. That leaves 2 MiB of this blob's 11. A step counts
     as slow if it takes at least `slow_step_s`, which is always true for 0 and never for infinity.
@@ -323,10 +323,10 @@ def test_a_file_that_was_replaced_after_it_was_opened_is_not_verified(disk_node:
             disk_node.verifier.start_or_hurry(digest, blob)
 
 
-def test_a_fresh_download_is_trusted_until_its_file_changes(
+def test_a_watched_download_is_trusted_until_its_file_changes(
     disk_node: Node[DiskStore],
 ) -> None:
-    """containerd checks the digest of what it downloads, so Rykte need not hash the blob again."""
+    """containerd checks the digest of what it downloads, so Rykte need not hash a blob whose download it has seen."""
     path = disk_node.store.put(CONTENT)
     digest = Digest.of(CONTENT)
     assert not disk_node.is_trusted(digest)
