@@ -4,8 +4,7 @@ In such a cluster, images arrive as archives, and an operator imports each archi
 *mirror*, which containerd asks for images, and which fetches them from the mirrors of other nodes. So one import should
 be enough: the tests import an image on the `IMPORTER`, and expect a pod on the `PULLER` to run it.
 
-The tests cut their shell commands out of the page by its headings, so a failure can also mean that the page is wrong. A
-comment or a docstring says what each such command does.
+The tests cut their shell commands out of the page by its headings, so a failure can also mean that the page is wrong.
 
 The tests share one cluster with the installed chart, and each uses image names of its own. The tests that upgrade and
 uninstall Rykte come last, since they can't be undone without a registry.
@@ -103,7 +102,7 @@ class App:
         return shell_blocks(PAGE, heading, {"/app:1": f"/{self._repository}:1"})
 
     def import_and_pin(self, node: Node, build: TestImage) -> None:
-        """Import the build, and *pin* it: give it the label that keeps the kubelet from deleting an unused image."""
+        """Import the build, and *pin* it: give it a second name with a label that makes the kubelet spare it."""
         import_image(node, self.tag, build)
         (pin,) = self.page_blocks("Pin an image")
         run_as_root(node, pin)
@@ -164,7 +163,7 @@ def rykte(cluster: Cluster, built_image: BuiltImage, original_certs_dirs: CertsD
     for node in cluster.nodes.values():
         import_rykte_version(node, built_image, OLD_VERSION)
 
-    # By default, a mirror stops keeping layers when only 15 % of the disk is free. The nodes share this machine's disk,
+    # By default, a mirror drops kept layers so that 15 % of the disk stays free. The nodes share this machine's disk,
     # which may be fuller than that, so we lower the limit to 1 %.
     chart = f"{CHART} --set containerd.minFreeDisk=1"
     (install,) = shell_blocks(PAGE, "Install", {"TAG": OLD_VERSION, "CHART": chart})
@@ -198,7 +197,7 @@ def test_the_pages_command_fetches_a_layer_that_a_node_has_lost(cluster: Cluster
     (layer,) = app.old_build.layers
     puller.ctr("content", "delete", str(layer.digest))
     wait_until("containerd has deleted the layer", lambda: not puller.has_blob(layer.digest), timeout_s=30)
-    # The first command checks the nodes' copies of the image. The second fetches what a node's copy lacks.
+    # The first block checks the nodes' copies of the image. The second fetches what a node's copy lacks.
     check_copies, complete_copy = app.page_blocks("Check the copies")
 
     run_as_root(puller, complete_copy)

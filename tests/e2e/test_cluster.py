@@ -326,8 +326,8 @@ def test_a_pre_pulled_image_runs_no_code(cluster: Cluster, rykte: Release) -> No
 
 # --- Pulls that fail, and outages
 #
-# A mirror must not hide why a pull has failed. And while a registry is down, it must not give a private image to a pod
-# that the registry would have refused.
+# A mirror must not hide why a pull has failed. And if a registry fails only behind its login, a pod that the login
+# refuses must not get the image from a peer.
 
 
 class FailingPod(NamedTuple):
@@ -395,7 +395,7 @@ def assert_commands_show_the_private_registrys_outage(cluster: Cluster, rykte: R
     assert "notice: registry-down: n2" in rykte.helm_test()
 
 
-def test_in_a_private_registrys_outage_only_pods_with_the_secret_start(cluster: Cluster, rykte: Release) -> None:
+def test_in_an_outage_behind_a_login_only_pods_with_the_secret_start(cluster: Cluster, rykte: Release) -> None:
     rykte.ensure_installed(DEFAULT_VALUES)
     registry = PrivateRegistry(pause_image(b"behind a login"))
     image = f"{PRIVATE_REGISTRY}/test/behind-login:1"
@@ -576,7 +576,7 @@ def test_helm_test_fails_as_long_as_a_containerd_bypasses_its_mirror(cluster: Cl
 
 # --- What peers deliver
 #
-# A holder serves its images for any kind of pull, and serves them again after a crash.
+# A holder must also serve its images after a crash of its containerd, or of the whole node.
 
 
 def test_an_image_volume_comes_from_a_peer_too(cluster: Cluster, rykte: Release) -> None:

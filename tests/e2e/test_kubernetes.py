@@ -1,7 +1,7 @@
 """Rykte's clients of the API server, with a real server but without a cluster.
 
 The unit tests use a fake API server, which could be wrong about conflicts, permissions or watches. So these tests run
-the same code against a real one. Rykte needs the API server for three things, each of which has a section here: its
+the same code against a real one. They cover three uses of the API server, each in a section of its own: Rykte's
 processes on the nodes, the *mirrors*, find each other through a Lease; a mirror reads its node's zone; and `rykte
 untaint` takes a taint off new nodes.
 
@@ -241,7 +241,7 @@ def test_members_and_leader_survive_an_outage_longer_than_the_lease(server: ApiS
         assert read_lease_spec(server, "away")["leaseTransitions"] == 0
 
 
-def test_a_missing_rbac_rule_is_logged_until_the_rule_is_added(server: ApiServer) -> None:
+def test_a_mirror_logs_a_missing_rbac_rule_and_leads_once_it_is_added(server: ApiServer) -> None:
     account_without_rules = server.create_account("rights", "rykte")
 
     with capture_logs() as lines, Candidate("rights-0", server, account_without_rules, "rights") as candidate:
@@ -415,7 +415,7 @@ def pool(server: ApiServer) -> NodePool:
 def test_only_a_node_with_a_ready_mirror_loses_the_taint(server: ApiServer, pool: NodePool) -> None:
     for name in ("early", "late", "no-mirror"):
         pool.add_node(name)
-    # The remover takes only pods with the label `role=mirror` for mirrors.
+    # These removers take only pods with the label `role=mirror` for mirrors.
     pool.add_ready_pod("no-mirror", role="other")
     pool.add_ready_pod("early", role="mirror")
 

@@ -45,7 +45,7 @@ CLOSED_PORT = 1
 #: A profile lists its known shortcomings in `limits`. This one means that the kubelet lets the disk get so full that
 #: the mirror gives up the layers that it keeps for other nodes.
 LAYERS_DROPPED = "layers-dropped"
-#: Of the files that a pull downloads, only a layer can be larger than this.
+#: Of the files that these pulls download, only a layer is larger than this.
 MAX_METADATA_BYTES = 100_000
 
 

@@ -138,7 +138,7 @@ def test_the_registry_takes_over_from_a_much_too_slow_holder(hosts: HostPair, do
     )
 
 
-def test_in_an_outage_a_repeated_pull_gets_the_tag_from_the_peer(hosts: HostPair) -> None:
+def test_in_an_outage_a_repeated_pull_gets_a_stale_tag_from_the_peer(hosts: HostPair) -> None:
     image = hosts.share_new_image(STALE_REPOSITORY, mebibytes=1)
     wait_until_known(f"{REGISTRY}/{STALE_REPOSITORY}:v1", holder=hosts.holder.node, at=hosts.puller.node)
 

@@ -8,7 +8,7 @@ Suppose that a tag moves from a signed image to an unsigned one. The pod must fa
 mirror took that failure for an outage, the pod would silently get the old, signed image instead.
 
 To learn whether a registry works, the mirror lets containerd send a request of its own, a *check*. containerd runs the
-verifier for a check too, so a refusal can make the check slow, and can make it fail.
+verifier for a check too, so a slow refusal can make the check time out.
 """
 
 import time

@@ -4,7 +4,7 @@ To learn whether a registry works, Rykte's mirror has containerd begin a pull fr
 outage the mirror repeats it again and again. If each check left a little behind, containerd would grow for as long as
 the outage lasts.
 
-The likeliest leak is a check with a pod's pull secret: the mirror hands the secret over on a gRPC stream, which
+One possible leak is a check with a pod's pull secret: the mirror hands the secret over on a gRPC stream, which
 containerd must close afterwards. So the test runs a thousand such checks against a real containerd.
 """
 

@@ -1,4 +1,4 @@
-"""A registry that is merely slow still resolves its tags. Only for a silent registry do the nodes step in.
+"""A registry that is merely slow still resolves its tags. For a silent registry, the nodes step in.
 
 On each node, containerd asks Rykte's *mirror* for an image before it asks the registry. While a registry is down, the
 mirror resolves a tag to the image that another node has. If it did that for a slow registry too, pods would get
@@ -119,8 +119,8 @@ def a_dead_name_server_is_no_outage(lab: Lab, registry: ScriptedRegistry) -> Non
 
     assert tag.start_pod(LOGIN) == "new"
 
-    # Had the mirror suspected an outage, it would have repeated its check with the pod's secret. `MEMBER` is the header
-    # of a client that has logged in, so the registry would have seen that header twice.
+    # The 5 s are no failure, so the request does not come back to the mirror, and no check gets the pod's secret. Such
+    # a check would be another request with `MEMBER`, the header of a client that has logged in.
     address = lab.nodes["dead-dns"].namespace.address
     heads = [request for request in registry.received if request.client == address and request.method == "HEAD"]
     heads_with_secret = [request for request in heads if request.headers.get("HTTP_AUTHORIZATION") == MEMBER]
