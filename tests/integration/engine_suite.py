@@ -92,7 +92,7 @@ class EngineSuite:
         assert (node.rykte.process.pid == mirror_pid_before) is (node.rykte.agent is not None)
 
     def test_a_killed_node_that_returns_with_another_address_is_accepted_at_once(self, lab: Lab) -> None:
-        """A replaced machine keeps its node's name. It must not have to wait until the others have found the old one
+        """A replaced machine can keep its node's name. It must not have to wait until the others have found the old one
         dead.
         """
         image = push(lab, "killed")

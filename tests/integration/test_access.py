@@ -1,4 +1,4 @@
-"""Real mirrors with a key file refuse every client that lacks the cluster's key.
+"""Real mirrors with a key file refuse every client that has no credential of their cluster.
 
 A mirror serves the node's images, private ones included, and any pod can reach its port. So it demands one of two
 credentials, which are both made from the key. The *token* is a fixed text that containerd sends. A *signature* is what
@@ -220,7 +220,7 @@ def test_an_impostor_at_a_mirrors_address_cannot_change_a_tag(cluster: Cluster) 
 
 # Mirrors find each other by gossip, which is encrypted. The nodes that take part are the members. They learn who has
 # which content by exchanging filters over HTTP: compact lists of their digests and tags. A stranger is a mirror that
-# lacks the key for HTTP.
+# lacks the cluster's key file.
 
 
 @contextmanager

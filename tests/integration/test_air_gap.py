@@ -91,7 +91,7 @@ def test_the_right_platform_wins_against_a_later_build_date(shared_lab: Lab) -> 
 
 
 def test_an_image_of_the_registry_localhost_reaches_other_nodes(shared_lab: Lab) -> None:
-    """podman names each build `localhost/…`, although such an image does not come from the node itself."""
+    """podman names each build `localhost/…`. Only in an air gap do the mirrors resolve such a tag."""
     first, _, empty = shared_lab.nodes.values()
     image = make_image("podman")
     import_image(shared_lab, first, "localhost/app:1", image)

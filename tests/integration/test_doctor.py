@@ -327,7 +327,7 @@ def test_a_missing_config_path_is_reported(lab: Lab, node: Node) -> None:
         )
 
 
-def test_a_list_in_config_path_is_a_fault_from_containerd_2_on(lab: Lab, node: Node, release: Release) -> None:
+def test_a_list_in_config_path_is_a_fault_unless_containerd_can_read_it(lab: Lab, node: Node, release: Release) -> None:
     is_containerd_1 = release.config_version() == 2
     expected_faults = () if is_containerd_1 else ("config-path-list", "mirror-not-asked")
     certs = node.containerd.certs_dir
@@ -376,7 +376,7 @@ def test_a_peer_whose_firewall_blocks_udp_is_named(node: Node, peer: Node) -> No
         peer.namespace.restore_connectivity()
 
     (finding,) = report["findings"]
-    assert finding["what"].startswith("n2, of 1")  # the peer's name, and how many peers were tried
+    assert finding["what"].startswith("n2, of 1")  # the peer's name, and how many peers there are
     wait_until_healthy(node.rykte.diagnose)
 
 

@@ -2,9 +2,9 @@
 
 containerd tries the hosts of a hosts.toml in turn, and shows only one of their errors. Say that the mirror has no such
 image, and the registry then responds with "429 Too Many Requests". The pod could show the mirror's "not found", which
-hides the cause. So Rykte usually names the mirror twice: before the registry, and again as the *last entry* behind it.
-There the mirror can add a *hint* to the error, which starts with "rykte:". This must cost the registry no further
-requests, and must leak no credential.
+hides the cause. So where its 404 could do that, the mirror declines with a *hint*: an error of its own, which starts
+with "rykte:". A hosts.toml names the mirror before the registry, and usually again as the *last entry* behind it. These
+entries must add no request at the registry to a healthy pull, and must leak no credential.
 
 Most tests make the same pull on two real containerds, and compare: `node` has a mirror, and `bare` has none. A third
 node, `holder`, has a mirror from which `node` can get images.
@@ -187,7 +187,7 @@ def test_a_failed_download_shows_a_hint_and_not_the_mirrors_not_found(shared_lab
     assert "not found" not in error
 
 
-# The mirror's entries in hosts.toml add no load on the registry, and leak no credential. There are two: the token that
+# The mirror's entries add no request at the registry to a healthy pull, and leak neither credential: the token that
 # containerd sends to the mirror, and the password for the registry.
 
 

@@ -126,7 +126,7 @@ def dns_server(namespace: Namespace) -> Iterator[None]:
 
 
 def test_a_new_mirror_names_each_obstacle_until_the_join_succeeds(hosts: tuple[Host, Host]) -> None:
-    """Until the mirror has joined, its readiness probe names the step that fails."""
+    """While the search for members delays the mirror's readiness, its probe names the step that fails."""
     old, new = hosts
     with dns_server(old.namespace):
         # The first mirror finds only itself in DNS, and so is ready at once.

@@ -1,8 +1,8 @@
 """Rykte adds its mirror to an operator's hosts.toml of any shape, and the file must keep its meaning.
 
 An operator's file may already name caches, certificates and capabilities, in any form that TOML allows. Rykte puts the
-mirror before all these hosts. Usually it names the mirror again at the very end, as the *last entry*, so that the
-mirror can explain a failed pull.
+mirror before all these hosts. Usually it names the mirror again behind them, as the *last entry*, where a request tells
+the mirror that they have all failed.
 
 Comparing texts would not show what containerd makes of a file, so `Judge.check` asks a real containerd. After the
 mirror, containerd must ask the same hosts as before, in the same order and with the same options, and only then the

@@ -157,7 +157,7 @@ _OUTAGES_BEHIND_THE_LOGIN = {
         "basic", login_faults={basic(LOGIN): 500}, secrets=[NO_SECRET], port=_NODE_LOGIN_PORT, gets=["old"]
     ),
 }
-#: The registry works, and refuses this pod or this secret. No attempt may get the holder's image.
+#: The registry works, but refuses the secret, lacks the tag or limits the rate. No attempt may get the holder's image.
 _FAULTS_THAT_ARE_NO_OUTAGE = {
     "dead cache, revoked secret": Incident("private", secrets=[WRONG], hosts_toml=_DEAD_CACHE, gets=["error", "error"]),
     "deleted tag": Incident("private", login_faults={MEMBER: 404}, gets=["error", "error"]),

@@ -1,12 +1,12 @@
 """A request can fail although the registry works. The pod must then not get an outdated image from another node.
 
 containerd asks the node's *mirror* (Rykte) for an image before it asks the registry. The mirror normally leaves tags
-to the registry. Only in an outage does it answer with the image that a *peer*, another node, has under the tag. To
-be sure of an outage, it runs *checks*: it lets containerd repeat the failed request until the failures have lasted
-for `MIN_OUTAGE_S`. These tests cause failures that only resemble an outage, such as a single 503 or a wrong pull
+to the registry. By default, only in an outage does it answer with the image that a *peer*, another node, has under the
+tag. To be sure of an outage, it runs *checks*: it lets containerd repeat the failed request until the failures have
+lasted for `MIN_OUTAGE_S`. These tests cause failures that only resemble an outage, such as a single 503 or a wrong pull
 secret.
 
-Two options change the rule. For a tag in `--stale-tags`, the kubelet's retry of a failed pull may get the peer's
+Two options matter here. For a tag in `--stale-tags`, the kubelet's retry of a failed pull may get the peer's
 image without an outage. A *strict* registry (`--strict-registry`) must decide each pull even in a real outage,
 however a tenant spells its name.
 
@@ -166,7 +166,7 @@ def test_checks_that_always_fail(shared_lab: Lab) -> None:
                 shutil.rmtree(node.containerd.certs_dir / registry.name)
             name, result_by_id = move_tag(registry, repository, holder, node)
 
-            # A guest is a client without a secret. The mirror's checks are guests, so it takes the registry for down.
+            # A guest is a client without a secret. The mirror checks as a guest first, and takes the registry for down.
             registry.login_faults[GUEST] = 503
             try_pull(node, name, login=_NO_SECRET)  # this failure starts the checks
             wait_until_equal(

@@ -1,4 +1,4 @@
-"""A strict registry decides each pull itself, and other nodes send only the layers.
+"""A strict registry decides each pull itself, and other nodes send only the config and the layers.
 
 containerd asks the node's *mirror* (Rykte) before the registry, and the mirror fetches content from its *peers*, the
 other nodes. So a tenant who knows the digest of a private image could get it without a pull secret.

@@ -208,7 +208,7 @@ def test_the_registry_resolves_an_immutable_tag_only_once(shared_lab: Lab, nodes
 
     requests = shared_lab.upstream.requests_during(pull_everywhere)
 
-    # Four nodes have pulled, and only the first has asked the registry.
+    # Four nodes have pulled, and only the first has asked the registry for the tag.
     assert methods_for_tag_main(requests, IMMUTABLE) == ["HEAD"]
 
 
@@ -268,8 +268,9 @@ def test_a_pull_of_the_same_digest_removes_the_mark_of_an_import(shared_lab: Lab
 
 
 # -- the registry is down -------------------------------------------------------
-# The peers resolve a tag only when the registry's failures have lasted long enough for an outage. With `--stale-tags`,
-# they also resolve the kubelet's retry after other errors. A name in `--strict-registry` is never resolved by peers.
+# The peers resolve an ordinary tag only when the registry's failures have lasted long enough for an outage. With
+# `--stale-tags`, they also resolve the kubelet's retry after other errors, except for a denied secret. A name in
+# `--strict-registry` is never resolved by peers.
 
 
 def test_an_outage_is_bridged_at_once_and_a_rate_limit_only_for_stale_tags(

@@ -1,4 +1,4 @@
-"""A check sends the same requests as the pull that it repeats, at the registry and at its token service.
+"""A check differs only in known ways from the pull that it repeats, at the registry and at its token service.
 
 containerd asks the node's *mirror* (Rykte) before the registry. After a pull's request has failed, the mirror runs a
 *check*: it lets containerd repeat the request, to learn whether the registry is down. If so, the mirror answers with
