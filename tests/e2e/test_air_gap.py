@@ -226,7 +226,7 @@ def rolled_back_app(cluster: Cluster, rykte: Release) -> App:
     The rollback imports the old archive again, under the same tag, and then gives it the `rollback_tag` too.
     """
     app = App("rolled-back")
-    app.import_and_pin(cluster.nodes[IMPORTER], app.old_build)
+    bring_to_both_nodes(cluster, rykte, app, app.old_build)
     bring_to_both_nodes(cluster, rykte, app, app.new_build)
 
     (roll_back,) = app.page_blocks("Replace an image")
