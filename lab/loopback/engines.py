@@ -23,7 +23,7 @@ from gossip.swim.settings import LAN, Settings
 from gossip.wire.keyring import Keyring
 from gossip.wire.security import PLAIN
 from gossip.wire.stream import StreamDecoder
-from lab.waiting import wait_until
+from lab.waiting import strict_wait_until
 
 PORT = 7946
 #: Only ends a test that hangs, so it leaves much room for a busy machine.
@@ -117,7 +117,7 @@ class Harness:
 
     def wait(self, condition: Callable[[], bool]) -> None:
         # The suite adds to a failure what it has waited for, and what it saw last.
-        wait_until("the condition of a test of all engines", condition, timeout_s=_WAIT_TIMEOUT_S)
+        strict_wait_until("the condition of a test of all engines", condition, timeout_s=_WAIT_TIMEOUT_S)
 
     def settle(self) -> None:
         gevent.sleep(self._settle_s)

@@ -142,6 +142,8 @@ class ProxiedConnection:
         for piece in body:
             good_bytes = fault["value"] - offset  # how much of this piece comes before the fault
             offset += len(piece)
+            if kind == "trickle":
+                good_bytes = max(good_bytes, 0)  # all later pieces trickle too
             if kind in _BODY_FAULTS and 0 <= good_bytes < len(piece):
                 self._client.sendall(piece[:good_bytes])
                 piece = _BODY_FAULTS[kind](self._client, piece[good_bytes:], fault)

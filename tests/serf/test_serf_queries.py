@@ -30,20 +30,16 @@ def send_query(agent: SerfAgent, *options: str) -> set[str]:
     return set(result["Acks"] or [])
 
 
-@pytest.mark.parametrize(
-    ("options", "acknowledged_by"),
-    [
-        pytest.param([], ALL_MEMBERS, id="plain"),
-        pytest.param(["-relay-factor=2"], ALL_MEMBERS, id="responses also travel through two other members"),
-        pytest.param(["-no-ack"], set(), id="no acknowledgement is wanted"),
-        pytest.param(["-node=rykte2", "-node=agent"], {"rykte2", "agent"}, id="only for the named members"),
-        pytest.param(["-tag", "zone=[ab]"], {"agent"}, id="our nodes ignore a query with a tag filter that they match"),
-    ],
-)
-def test_which_members_acknowledge_a_query(
-    cluster: AgentCluster, options: list[str], acknowledged_by: set[str]
-) -> None:
-    assert send_query(cluster.agent, *options) == acknowledged_by
+def test_which_members_acknowledge_a_query(cluster: AgentCluster) -> None:
+    """One cluster gets all queries, so that a node fails if it takes a later query for a repetition of the first."""
+    assert send_query(cluster.agent) == ALL_MEMBERS
+    # The responses also travel through two other members.
+    assert send_query(cluster.agent, "-relay-factor=2") == ALL_MEMBERS
+    assert send_query(cluster.agent, "-no-ack") == set()
+    assert send_query(cluster.agent, "-node=rykte2", "-node=agent") == {"rykte2", "agent"}
+    # Our nodes ignore a query with a tag filter, even if they match it.
+    assert send_query(cluster.agent, "-tag", "zone=[ab]") == {"agent"}
+
     assert cluster.agent.serious_complaints() == []
 
 
