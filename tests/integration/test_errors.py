@@ -164,27 +164,27 @@ def test_a_cause_without_an_http_status_reaches_the_pod(
         assert "not found" not in mirrors_hint
 
 
-@pytest.mark.parametrize(
-    ("part", "status"), [("manifest", 412), ("manifest", 429), ("config", 403), ("layer", 404), ("layer", 503)]
-)
-def test_a_failed_download_shows_a_hint_and_not_the_mirrors_not_found(shared_lab: Lab, part: str, status: int) -> None:
+def test_a_failed_download_shows_a_hint_and_not_the_mirrors_not_found(shared_lab: Lab) -> None:
     """The tag resolves, and then the registry refuses one part of the image.
 
     Here the pod does not get the same error as without Rykte. It gets a hint that points to the registry.
+
+    All cases use one registry, so that the hint must also come after the mirror has seen this registry fail.
     """
     _, node, bare = shared_lab.nodes.values()
     with ScriptedRegistry(shared_lab) as registry:
-        name, image = registry.push(f"private-{part}-{status}")
-        digest_by_part = {"manifest": image.digest, "config": image.config.digest, "layer": image.layers[0].digest}
-        registry.faults = {digest_by_part[part]: status}
+        for part, status in ("manifest", 412), ("manifest", 429), ("config", 403), ("layer", 404), ("layer", 503):
+            name, image = registry.push(f"private-{part}-{status}")
+            digest_by_part = {"manifest": image.digest, "config": image.config.digest, "layer": image.layers[0].digest}
+            registry.faults[digest_by_part[part]] = status
 
-        error_without_rykte = try_pull(bare, name).message
-        error = try_pull(node, name).message
+            error_without_rykte = try_pull(bare, name).message
+            error = try_pull(node, name).message
 
-    # Without Rykte, containerd shows the status with its text, such as "403 Forbidden", or "not found" for a 404.
-    assert re.search(f"{status} [A-Z]|not found", error_without_rykte)
-    assert f"rykte: fell back to {registry.name}" in error
-    assert "not found" not in error
+            # Without Rykte, containerd shows the status with its text, as in "403 Forbidden", or "not found" for a 404.
+            assert re.search(f"{status} [A-Z]|not found", error_without_rykte), name
+            assert f"rykte: fell back to {registry.name}" in error, name
+            assert "not found" not in error, name
 
 
 # The mirror's entries add no request at the registry to a healthy pull, and leak neither credential: the token that
