@@ -25,7 +25,7 @@ STOPPED_MIRROR_TABLE = '[host."http://127.0.0.1:9"]\n'
 FOREIGN_GOSSIP = Finding("gossip-foreign", "12 packets")
 
 
-def _find_obstacles(registry: str, *, certs_dir: Path, last_diagnosis: Diagnosis) -> tuple[Finding, ...]:
+def _create_obstacles(certs_dir: Path) -> PullObstacles:
     config = Config.from_options({"advertise_addr": "10.0.0.1", "open": "true", "certs_dir": str(certs_dir)})
     doctor = NodeDoctor(
         inspect_node=lambda _parameters: Diagnosis(),
@@ -35,8 +35,13 @@ def _find_obstacles(registry: str, *, certs_dir: Path, last_diagnosis: Diagnosis
         sleep=lambda _seconds: None,
         rng=Random(0),
     )
-    doctor.diagnosis = last_diagnosis
-    return PullObstacles(config, doctor, Access((), FakeClock())).of(registry).findings
+    return PullObstacles(config, doctor, Access((), FakeClock()))
+
+
+def _find_obstacles(registry: str, *, certs_dir: Path, last_diagnosis: Diagnosis) -> tuple[Finding, ...]:
+    obstacles = _create_obstacles(certs_dir)
+    obstacles.doctor.diagnosis = last_diagnosis
+    return obstacles.of(registry).findings
 
 
 @pytest.fixture
@@ -64,9 +69,12 @@ def test_a_missing_mirror_is_an_obstacle_even_if_the_diagnosis_does_not_name_the
 
 def test_a_fault_in_the_settings_of_containerd_is_an_obstacle(certs_dir: Path) -> None:
     config_path_unset = Finding("config-path-unset", "config.toml")
-    diagnosis = Diagnosis((FOREIGN_GOSSIP, config_path_unset))
+    obstacles = _create_obstacles(certs_dir)
+    assert obstacles.of("a.test").findings == ()  # this result must not outlast the next diagnosis
 
-    assert _find_obstacles("a.test", certs_dir=certs_dir, last_diagnosis=diagnosis) == (config_path_unset,)
+    obstacles.doctor.diagnosis = Diagnosis((FOREIGN_GOSSIP, config_path_unset))
+
+    assert obstacles.of("a.test").findings == (config_path_unset,)
 
 
 @pytest.mark.parametrize(

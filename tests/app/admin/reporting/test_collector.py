@@ -127,6 +127,7 @@ def _let_others_run(*, turns: int) -> None:
 
 
 def test_peers_are_asked_only_when_a_client_wants_their_reports(cluster: Cluster) -> None:
+    cluster.numbers["node-2"] = 7  # not even a busy node is asked without a client
     gevent.idle()
     assert cluster.request_count == 0
 
