@@ -149,6 +149,7 @@ def test_each_learned_registry_gets_a_file_that_outlasts_a_restart(certs_dir: Pa
 
 def test_a_learned_file_is_deleted_once_it_is_not_needed(certs_dir: Path) -> None:
     _run_mirror_add(certs_dir, learned=["a.test", *UNUSUAL_NAMES])
+    _run_mirror_add(certs_dir, learned=None)  # a restart must not make the files permanent
 
     _run_mirror_add(certs_dir, learned=["a.test"])
     assert _registry_directories(certs_dir) == {"a.test"}
