@@ -32,11 +32,19 @@ def _lease(*, holder: str = "n1@10.0.0.1:7946", version: str = "1", **spec: Any)
 
 
 def _lease_to_write(
-    election: Election, *, after_reading: Lease | None, now: float, is_candidate: bool = True
+    election: Election,
+    *,
+    after_reading: Lease | None,
+    now: float,
+    date: datetime = START_DATE,
+    is_candidate: bool = True,
 ) -> Lease | None:
-    """Show the election the current Lease at second `now`. Return what it wants to write, or None to leave it alone."""
+    """Show the election the current Lease at second `now`. Return what it wants to write, or None to leave it alone.
+
+    The date stands still by default, because only the monotonic clock may make a Lease expire.
+    """
     election.record_lease(after_reading, now)
-    return election.lease_to_write(after_reading, START_DATE + timedelta(seconds=now), is_candidate=is_candidate)
+    return election.lease_to_write(after_reading, date, is_candidate=is_candidate)
 
 
 # -- the decisions of one node --
@@ -99,7 +107,8 @@ def test_a_node_that_is_no_candidate_never_takes_the_lease(
 
 
 def test_a_holder_that_is_no_longer_a_candidate_still_renews_the_lease(election: Election) -> None:
-    own_lease = _lease(holder="n2@10.0.0.2:7946")
+    _lease_to_write(election, after_reading=_lease(), now=15.0, is_candidate=False)  # another node held it before
+    own_lease = _lease(holder="n2@10.0.0.2:7946", version="7")
 
     assert _lease_to_write(election, after_reading=own_lease, now=60.0, is_candidate=False) is not None
 
@@ -155,7 +164,9 @@ class Candidate:
 
         status, body = self._server.answer("GET", LEASE_PATH)
         lease = body if status == HTTPStatus.OK else None
-        self._pending_write = _lease_to_write(self.election, after_reading=lease, now=self._own_time(now))
+        own_time = self._own_time(now)
+        own_date = START_DATE + timedelta(seconds=own_time)
+        self._pending_write = _lease_to_write(self.election, after_reading=lease, now=own_time, date=own_date)
 
     def write_lease(self, now: float = 0.0) -> int | None:
         """Write what the last read has called for. Return the HTTP status, or None if no request was sent."""

@@ -23,7 +23,7 @@ from gossip.serf_agent.connection import AgentAccess
 from gossip.serf_agent.engine import SerfAgentEngine
 from lab.fakes.agent import RPC_PORT, FakeAgent, FakeAgents
 from lab.loopback.engines import Harness, Notices, fresh_host
-from lab.waiting import wait_until, wait_until_equal
+from lab.waiting import strict_wait_until_equal, wait_until, wait_until_equal
 from tests.contracts.membership import NOBODY, MembershipSuite, Recorder, states
 
 
@@ -339,7 +339,7 @@ def test_a_failed_member_that_the_agent_deletes_is_deleted_without_a_second_repo
 
     node.agent.forget("other")
 
-    wait_until_equal("the engine's members", lambda: set(states(node.engine)), {"agent"})
+    strict_wait_until_equal("the engine's members", lambda: set(states(node.engine)), {"agent"})
     assert node.listener.told == [("joined", "other"), ("failed", "other")]
 
 
@@ -480,7 +480,7 @@ def test_the_engine_ends_if_the_agent_returns_with_another_name(node: Node) -> N
 
     node.restart_agent(name="stranger")
 
-    wait_until_equal("whether the engine is alive", lambda: node.engine.alive, False)
+    strict_wait_until_equal("whether the engine is alive", lambda: node.engine.alive, False)
     (failure,) = node.fields_of_log_lines("gossip engine failed")
     assert "name changed from agent to stranger" in str(failure["error"])
 

@@ -20,7 +20,6 @@ from tests.gossip.swim.cores import (
     MY_HOST,
     NO_PROBES,
     PORT,
-    STRANGER,
     Core,
     address_of,
     addressed_messages_in,
@@ -268,6 +267,8 @@ def test_with_a_health_score_of_three_a_probe_takes_four_seconds() -> None:
 #: An attacker wants the node to send packets to this address, which belongs to no member.
 VICTIM_ADDR = host_bytes("192.0.2.1")
 VICTIM_PORT = 53
+#: Its port is not the usual one, so a test sees whether an ack goes to the port that the packet came from.
+SENDER = ("10.0.99.9", 4000)
 M1 = alive("m1")
 M2 = alive("m2")
 #: `m1` asks the node to ping `m2`.
@@ -293,9 +294,9 @@ def responder() -> Core:
 
 @pytest.mark.parametrize("name", [pytest.param(ME, id="its name"), pytest.param("", id="no name")])
 def test_a_ping_for_this_node_is_acked(responder: Core, name: str) -> None:
-    effects = responder.receive(Ping(seq_no=7, node=name), sender=STRANGER)
+    effects = responder.receive(Ping(seq_no=7, node=name), sender=SENDER)
 
-    assert addressed_messages_in(effects) == [(STRANGER, Ack(seq_no=7))]
+    assert addressed_messages_in(effects) == [(SENDER, Ack(seq_no=7))]
 
 
 def test_a_ping_for_another_node_is_ignored(responder: Core) -> None:
@@ -307,7 +308,7 @@ def test_a_ping_for_another_node_is_ignored(responder: Core) -> None:
 def test_the_ack_goes_to_the_members_address_even_if_the_packet_came_from_another(responder: Core) -> None:
     ping = Ping(seq_no=7, node=ME, source_addr=M1.addr, source_port=M1.port, source_node="m1")
 
-    effects = responder.receive(ping, sender=STRANGER)
+    effects = responder.receive(ping, sender=SENDER)
 
     assert addressed_messages_in(effects) == [(address_of("m1"), Ack(seq_no=7))]
 
@@ -317,11 +318,10 @@ def test_the_ack_goes_to_the_packets_sender_if_the_ping_has_the_address_of_no_me
     responder: Core, claimed_name: str
 ) -> None:
     ping = Ping(seq_no=7, node=ME, source_addr=VICTIM_ADDR, source_port=VICTIM_PORT, source_node=claimed_name)
-    sender = ("10.0.99.9", 4000)
 
-    effects = responder.receive(ping, sender=sender)
+    effects = responder.receive(ping, sender=SENDER)
 
-    assert addressed_messages_in(effects) == [(sender, Ack(seq_no=7))]
+    assert addressed_messages_in(effects) == [(SENDER, Ack(seq_no=7))]
 
 
 def test_a_request_without_a_port_uses_the_port_in_the_member_table(responder: Core) -> None:

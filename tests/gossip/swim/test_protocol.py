@@ -88,7 +88,7 @@ def test_the_list_of_members_is_built_again_only_after_a_change() -> None:
     core.swim.tick(core.now)
     assert core.swim.members() is first_list
 
-    core.receive(alive("m2"))
+    core.swim.receive_datagram(codec.encode(alive("m2")), STRANGER, core.now)  # nobody takes the effects
     assert [member.name for member in core.swim.members()] == [ME, "m1", "m2"]
 
     core.swim.set_tags({"a": "b"}, core.now)

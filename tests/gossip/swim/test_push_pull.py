@@ -264,7 +264,8 @@ def test_a_regular_push_pull_is_no_join_and_its_reply_is_merged() -> None:
 
 
 def test_a_reply_with_an_incompatible_member_is_not_merged() -> None:
-    core = Core(["m1"], EVERY_30_S)
+    core = Core(["m1"], replace(EVERY_30_S, push_pull_after_join_s=2.0))
+    core.reply_on_stream(accept_next_stream(core), push_pull_of(table_row("m5")))  # an earlier reply was valid
     stream = accept_next_stream(core)
 
     core.reply_on_stream(stream, push_pull_of(replace(table_row("m6"), versions=VERSIONS_WITHOUT_SERF)))
@@ -363,7 +364,10 @@ def test_a_join_skips_an_address_of_the_other_ip_version() -> None:
 
 
 def test_a_join_warns_if_all_addresses_are_of_the_other_ip_version() -> None:
-    effects = start_join(Core(has_joined=False), IPV6_ADDRESS)
+    core = Core(has_joined=False)
+    start_join(core, IPV6_ADDRESS, address_of("m1"))  # an earlier join, which still waits for its reply
+
+    effects = start_join(core, IPV6_ADDRESS)
 
     assert warnings_in(effects) == ["cannot join: this node and the addresses differ in IPv4 and IPv6"]
     assert join_results_in(effects) == [0]

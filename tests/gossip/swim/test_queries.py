@@ -147,6 +147,13 @@ def test_a_conflict_query_is_answered_with_the_known_address(
     assert [decode_serf(response.payload) for response in messages_in(effects, QueryResponse)] == answers
 
 
+def test_queries_with_the_same_time_but_different_ids_are_no_duplicates(core: Core) -> None:
+    for query_id in (1, 2):
+        effects = core.receive(replace(QUERY, id=query_id, name="_serf_conflict", payload=b"m2", flags=0))
+
+        assert [response.id for response in messages_in(effects, QueryResponse)] == [query_id]
+
+
 def test_a_query_without_time_left_is_only_acked_as_by_serf_agents(core: Core) -> None:
     effects = core.receive(replace(QUERY, name="_serf_conflict", payload=b"m2", timeout_ns=0))
 

@@ -123,6 +123,9 @@ def test_a_leave_intent_marks_the_member_as_leaving_and_is_passed_on_only_the_fi
     core.advance(2)  # the node finishes passing it on
     assert gossip_after_receiving(core, M1_LEAVES) == []
 
+    core.receive(JoinIntent(ltime=M1_LEAVES.ltime + 1, node="m1"))  # it is not too late to cancel the leave
+    assert core.state_of("m1") is MemberState.ALIVE
+
 
 @pytest.mark.parametrize(
     ("join_ltime", "state"),

@@ -202,6 +202,7 @@ def test_a_living_member_cannot_change_its_address() -> None:
     core.receive(alive_at_other_host("m1", incarnation=9))
 
     assert core.member_table()["m1"].addr == host_bytes("10.0.1.2")
+    assert core.member_table()["m1"].incarnation == 1  # or later claims about the real member would look outdated
 
 
 def test_a_member_that_has_just_failed_cannot_return_with_another_address() -> None:
