@@ -142,6 +142,7 @@ def test_the_patch_tests_the_node_and_the_key_before_it_removes_a_taint(taints: 
     _report_node(taints, keys=("other", OUR_KEY), uid="1")
 
     (removal,) = taints.due_removals(NODE_CREATED_AT + TIMEOUT_S)
+    taints.record_attempt(removal.node, NODE_CREATED_AT + TIMEOUT_S)  # `rykte untaint` does this first
 
     assert taints.removal_patch(removal.node) == [
         {"op": "test", "path": "/metadata/uid", "value": "1"},

@@ -69,10 +69,22 @@ def test_each_new_zone_is_announced_once_and_a_missing_label_changes_nothing(
     assert announced_tags == [{"zone": "b"}, {"zone": "c"}]
 
 
-def test_the_pause_between_polls_grows_from_two_seconds_to_a_minute(api: KubernetesApi) -> None:
+@pytest.mark.parametrize(
+    "zones",
+    [
+        pytest.param(["a"] * 8, id="the zone stays"),
+        pytest.param(["", "", "b", "b", "", "c", "c", "c"], id="it comes late and changes"),
+    ],
+)
+def test_the_pause_between_polls_grows_from_two_seconds_to_a_minute(
+    api: KubernetesApi, server: FakeKubernetes, zones: list[str]
+) -> None:
     poller = ZonePoller(api, NODE, announce_tags=lambda _tags: None)
 
-    pauses_s = [poller.poll() for _ in range(8)]
+    pauses_s = []
+    for zone in zones:
+        _set_zone_label(server, zone)
+        pauses_s.append(poller.poll())
 
     assert pauses_s == [2, 4, 8, 16, 32, 60, 60, 60]
 

@@ -17,7 +17,7 @@ import pytest
 from app import __version__
 from app.plugin.outcome import ExitCode
 from app.plugin.tunnel import Tunnel
-from lab.waiting import wait_until
+from lab.waiting import strict_wait_until
 from tests.app.plugin.fake_kubectl import Container, End, FakeKubectl, pending_pod_line, pod_line, run_plugin
 from tests.app.plugin.node_api import CLOSED_PORT, output_lines, run
 
@@ -129,13 +129,12 @@ def test_when_kubectl_ends_the_same_local_port_is_forwarded_to_another_pod(kubec
 
         def use_tunnel_and_list_calls() -> list[str]:
             assert run(api, "version").exit_code == ExitCode.OK  # this lets the process notice the end of its child
-            try:
-                assert tunnel.open() == f"http://{api}"
-            except Exception as error:  # `wait_until` would take it for "not yet"
-                raise AssertionError("the tunnel must open again without an error") from error
+            assert tunnel.open() == f"http://{api}"
             return kubectl.calls("port-forward")
 
-        calls = wait_until("kubectl is started again", use_tunnel_and_list_calls, satisfies=lambda seen: len(seen) > 1)
+        calls = strict_wait_until(
+            "kubectl is started again", use_tunnel_and_list_calls, satisfies=lambda seen: len(seen) > 1
+        )
 
     local_port = api.partition(":")[2]
     assert calls[1].endswith(f"pod-1 {local_port}:7951")

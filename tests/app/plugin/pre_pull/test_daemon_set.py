@@ -84,12 +84,12 @@ def test_overrides_add_labels_but_can_not_remove_the_one_that_the_selector_needs
 
 def test_overrides_reach_each_container_and_keep_its_other_settings() -> None:
     resources = {"requests": {"cpu": "10m"}, "limits": {"cpu": None}}  # None removes a key
+    overrides = {"metadata": {"labels": {"team": "shop"}}, "spec": {"containers": {"resources": resources}}}
 
-    pod_spec = _daemon_set_with_overrides({"spec": {"containers": {"resources": resources}}})["spec"]["template"][
-        "spec"
-    ]
+    template = _daemon_set_with_overrides(overrides)["spec"]["template"]
 
-    containers = [*pod_spec["initContainers"], *pod_spec["containers"]]
+    assert template["metadata"]["labels"]["team"] == "shop", "both parts of the overrides apply together"
+    containers = [*template["spec"]["initContainers"], *template["spec"]["containers"]]
     assert len(containers) == 3, "one init container, and a container for each image"
     for container in containers:
         assert container["resources"] == {"requests": {"cpu": "10m", "memory": "4Mi"}, "limits": {"memory": "64Mi"}}
