@@ -108,7 +108,9 @@ def nodes() -> ReportingNodes:
 
 
 def test_without_a_sample_the_expected_rate_is_10_mb_per_second(nodes: ReportingNodes) -> None:
-    nodes.clock.now += 14  # no node reports meanwhile
+    nodes.clock.now += 4
+    nodes.ask_for_expected_rate()  # a report without a sample is no measurement
+    nodes.clock.now += 10
 
     assert nodes.ask_for_expected_rate() == 10 * MB
 

@@ -35,6 +35,8 @@ def test_a_download_with_hardly_any_bytes_sets_no_limit(peak_speed: PeakSpeed) -
 
 
 def test_the_peak_is_the_limit_only_for_a_recently_tried_registry(peak_speed: PeakSpeed) -> None:
+    # An earlier download with hardly any bytes does not keep the next one from counting.
+    peak_speed.record_sample(REGISTRY, SpeedSample(number=0, began_at=0.0, measured_at=3.0, written_bytes=1000))
     peak_speed.record_sample(REGISTRY, SpeedSample(number=1, began_at=0.0, measured_at=3.0, written_bytes=30 * MB))
 
     # The peak is a little above 50 MB/s, since it allows for 3 MB that containerd may not have written yet.
