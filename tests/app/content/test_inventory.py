@@ -245,21 +245,17 @@ def test_deleting_one_spelling_of_a_name_leaves_the_other(store: MinimalStore) -
     assert store.inventory.resolve(parse_image_name(with_tag)).name == without_tag
 
 
-@pytest.mark.parametrize(
-    "unusable_target", [INVALID_MANIFEST.descriptor, OTHER_IMAGE.target], ids=["invalid target", "missing target"]
-)
-def test_an_unusable_spelling_of_a_name_does_not_hide_the_usable_spelling(
-    store: MinimalStore, unusable_target: Descriptor
-) -> None:
+def test_an_unusable_spelling_of_a_name_does_not_hide_the_usable_spelling(store: MinimalStore) -> None:
     other_spelling = "REGISTRY.test/team/app:1"  # the same as NAME, since the case of a host does not matter
     store.put_blobs(INVALID_MANIFEST)
     store.put_image(NAME, IMAGE)
 
-    store.put_name(other_spelling, unusable_target)
-    assert store.inventory.resolve(KEY) == _image_record(IMAGE.target)
+    for invalid_or_missing_target in (INVALID_MANIFEST.descriptor, OTHER_IMAGE.target):
+        store.put_name(other_spelling, invalid_or_missing_target)
+        assert store.inventory.resolve(KEY) == _image_record(IMAGE.target)
 
-    store.inventory.drop_image(other_spelling)
-    assert store.inventory.resolve(KEY) == _image_record(IMAGE.target)
+        store.inventory.drop_image(other_spelling)
+        assert store.inventory.resolve(KEY) == _image_record(IMAGE.target)
 
 
 # -- indexes --

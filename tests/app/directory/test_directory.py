@@ -15,6 +15,8 @@ import random
 from collections.abc import Collection
 from dataclasses import replace
 
+import pytest
+
 from app.directory.bloom import Bloom
 from app.directory.directory import FILTER_TTL_S, MAX_OPEN_MISSES, MISS_TIMEOUT_S, Directory, MissCause
 from app.directory.versions import Delta, FilterSnapshot, Version, hash_vector, origin_of
@@ -234,8 +236,10 @@ def test_a_suspected_member_is_still_a_candidate() -> None:
     assert directory.candidates(KEY) == [suspect]
 
 
-def test_a_leaving_member_is_no_candidate() -> None:
+@pytest.mark.parametrize("earlier_state", [MemberState.ALIVE, MemberState.SUSPECT], ids=["alive", "suspected"])
+def test_a_leaving_member_is_no_candidate(earlier_state: MemberState) -> None:
     directory = _directory_in_which_a_has(KEY)
+    directory.set_member(replace(A, state=earlier_state), now=1.0)
 
     directory.set_member(replace(A, state=MemberState.LEAVING), now=2.0)
 

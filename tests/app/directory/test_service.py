@@ -27,7 +27,7 @@ from app.peers.errors import PeerError
 from app.telemetry.metrics import Metrics
 from gossip.membership import Member, MemberState
 from lab.fakes.membership import FakeCluster, FakeMembership
-from lab.waiting import wait_until, wait_until_equal
+from lab.waiting import strict_wait_until, strict_wait_until_equal
 
 KEY = 0x0123456789ABCDEF
 #: The gossip tags of a node that runs our process, the *mirror*: the version of the protocol, and the port.
@@ -56,7 +56,7 @@ class Node:
         return self.metrics.registry.get_sample_value(name, labels)
 
     def wait_for_candidates(self, *names: str) -> None:
-        wait_until_equal(f"the candidates for the key on {self.name}", self.candidate_names, list(names))
+        strict_wait_until_equal(f"the candidates for the key on {self.name}", self.candidate_names, list(names))
 
 
 class Cluster:
@@ -86,7 +86,7 @@ class Cluster:
         return node
 
     def wait_until_all_are_synchronised(self) -> None:
-        wait_until_equal(
+        strict_wait_until_equal(
             "the nodes that are synchronised",
             lambda: {name for name, node in self.nodes.items() if node.is_synchronised()},
             set(self.nodes),
@@ -128,7 +128,7 @@ def holder(cluster: Cluster) -> Node:
 def test_a_new_node_gets_the_existing_keys(cluster: Cluster, holder: Node) -> None:
     joiner = cluster.add_node("joiner")
 
-    wait_until("the new node is synchronised", joiner.is_synchronised)
+    strict_wait_until("the new node is synchronised", joiner.is_synchronised)
 
     assert joiner.candidate_names() == ["holder"]
     status = joiner.service.filter_status(holder.membership.local())
@@ -151,7 +151,7 @@ def test_a_service_learns_of_members_that_joined_before_its_start(cluster: Clust
 def test_a_peer_whose_port_is_not_open_yet_is_asked_again(cluster: Cluster, holder: Node) -> None:
     cluster.refusing_nodes.add(holder.name)
     joiner = cluster.add_node("joiner")
-    wait_until(
+    strict_wait_until(
         "a failed request is counted", lambda: joiner.read_metric("rykte_directory_syncs_total", result="failed")
     )
     assert not joiner.is_synchronised()
@@ -209,7 +209,7 @@ def test_a_new_key_reaches_all_nodes_in_one_broadcast(cluster: Cluster) -> None:
     c.wait_for_candidates("b")
     assert b.read_metric("rykte_directory_deltas_total", direction="sent") == 1
     assert a.read_metric("rykte_directory_deltas_total", direction="received") == 1
-    wait_until_equal("the number of filters on a", lambda: a.read_metric("rykte_directory_filters"), 2)
+    strict_wait_until_equal("the number of filters on a", lambda: a.read_metric("rykte_directory_filters"), 2)
 
 
 def test_a_new_key_wakes_the_background_task(cluster: Cluster) -> None:
@@ -218,7 +218,7 @@ def test_a_new_key_wakes_the_background_task(cluster: Cluster) -> None:
     cluster.add_node("b")
     cluster.wait_until_all_are_synchronised()
     wake_requested = node.service._task._wake_requested
-    wait_until_equal("whether an earlier wake-up is pending", wake_requested.is_set, False)
+    strict_wait_until_equal("whether an earlier wake-up is pending", wake_requested.is_set, False)
 
     node.service.announce(KEY)
 
@@ -250,10 +250,13 @@ def test_a_key_whose_broadcast_was_lost_arrives_by_a_comparison(cluster: Cluster
 # -- lookups --
 
 
-@pytest.fixture
-def seeker(cluster: Cluster, holder: Node) -> Node:
-    """A second node, which has learned that `holder` has `KEY`."""
+@pytest.fixture(params=["from the whole filter", "from a delta"])
+def seeker(cluster: Cluster, request: pytest.FixtureRequest) -> Node:
+    """A second node, which has learned that `holder` has `KEY`. List it before `holder` in a test's parameters."""
+    if request.param == "from the whole filter":
+        request.getfixturevalue("holder")  # announces the key while it has no peer, and so sends no delta
     node = cluster.add_node("seeker")
+    holder: Node = request.getfixturevalue("holder")
     node.wait_for_candidates(holder.name)
     return node
 
@@ -363,7 +366,7 @@ def test_stop_ends_a_hanging_request(cluster: Cluster) -> None:
     joiner = cluster.create_node("joiner")
     joiner.service.peers = SimpleNamespace(post=post_and_hang)
     cluster.start_node(joiner)
-    wait_until("the new node sends a request", lambda: requested_paths)
+    strict_wait_until("the new node sends a request", lambda: requested_paths)
 
     joiner.service.stop()
     joiner.service.stop()  # a second call does no harm

@@ -32,7 +32,7 @@ from app.telemetry.metrics import Metrics
 from lab.fakes.clock import FakeClock
 from lab.fakes.store import FakeStore
 from lab.images import replace_file, write_blob
-from lab.waiting import wait_until_equal
+from lab.waiting import strict_wait_until_equal
 
 StoreT = TypeVar("StoreT", bound=FakeStore)
 
@@ -205,7 +205,7 @@ def test_a_rehash_finds_damage_although_the_file_seems_unchanged(node: Node[Fake
     node.rehash_handler.rehash(digest, peer_address="10.0.0.2")
 
     assert not node.is_trusted(digest)
-    wait_until_equal("the number of quarantined blobs", node.store.count_quarantined, 1)
+    strict_wait_until_equal("the number of quarantined blobs", node.store.count_quarantined, 1)
 
 
 def test_rehashes_are_limited_for_each_peer_and_for_each_blob(node: Node[FakeStore]) -> None:

@@ -295,7 +295,9 @@ def test_each_request_to_a_busy_node_is_judged_by_the_present_uploads() -> None:
     waiting_uploads = MIN_UPLOADS_WHEN_BUSY - 1
     mirror = RegistryApp()
     mirror.store.put_blob(LARGE)
-    mirror.uploads = uploads_with(slots=UNLIMITED, can_share=lambda _peer: True, caught_up=lambda: waiting_uploads)
+    mirror.uploads = uploads_with(
+        slots=UNLIMITED, can_share=lambda peer: peer != "loner", caught_up=lambda: waiting_uploads
+    )
     bodies = open_uploads(mirror.uploads, LARGE, count=MIN_UPLOADS_WHEN_BUSY)
     client = mirror.client()
 
@@ -303,7 +305,9 @@ def test_each_request_to_a_busy_node_is_judged_by_the_present_uploads() -> None:
         return client.get(LARGE_PATH, headers=FROM_PEER | headers).status_code
 
     assert status_with({}) == 503
+    assert status_with({"Rykte-Placed": "1"}) == 503
     assert status_with({"Rykte-Force": "1"}) == 200
+    assert status_with({"Rykte-Forwarded-By": "loner"}) == 200
     assert status_with({"Range": "bytes=5-9"}) == 206
 
     waiting_uploads = MIN_UPLOADS_WHEN_BUSY

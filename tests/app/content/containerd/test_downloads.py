@@ -82,6 +82,18 @@ def test_a_missing_or_empty_ref_is_polled_until_it_is_written(downloads: Downloa
     assert DIGEST in downloads
 
 
+def test_a_later_download_without_a_ref_is_polled_for_a_limited_time_too(downloads: Downloads, tmp_path: Path) -> None:
+    earlier = _create_ingest(tmp_path / "a", ref=None)
+    downloads.add(earlier)
+    assert downloads.identify_new()
+    (earlier / "ref").write_text(LAYER_REF)
+    assert not downloads.identify_new()
+
+    downloads.add(_create_ingest(tmp_path / "b", ref=None))
+
+    assert 2 <= _polls_until_given_up(downloads) <= 50
+
+
 def test_a_ref_that_comes_after_the_last_poll_is_still_found_by_a_search(downloads: Downloads, tmp_path: Path) -> None:
     directory = _create_ingest(tmp_path / "a", ref=None)
     downloads.add(directory)

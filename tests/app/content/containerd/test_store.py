@@ -32,7 +32,7 @@ from app.content.values import ContentInfo, Image, NotFound, StoreUnavailable
 from app.oci.key import Digest
 from app.telemetry.metrics import Metrics
 from lab.images import TestImage, build_image, build_index, write_blob
-from lab.waiting import wait_until, wait_until_equal
+from lab.waiting import strict_wait_until, strict_wait_until_equal
 from tests.app.content.containerd.fake_containerd import REPOSITORY, FakeContainerd
 from tests.contracts.content_store import NAME, TIMEOUT_S, RecordingWatcher
 
@@ -64,10 +64,10 @@ class Node:
         self.wait_until_root_is_watched()
 
     def wait_until_root_is_watched(self) -> None:
-        wait_until("the store watches the content root", lambda: self.store._schedule.is_root_watched)
+        strict_wait_until("the store watches the content root", lambda: self.store._schedule.is_root_watched)
 
     def wait_until_no_listing_is_near(self) -> None:
-        wait_until(
+        strict_wait_until(
             "the seconds until the next listing are more than 60",
             lambda: self.store._schedule._due_at - time.monotonic(),
             satisfies=lambda seconds: seconds > 60,
@@ -77,10 +77,10 @@ class Node:
         return set(self.store._new_blobs._lookups)
 
     def wait_until_lookups_end(self) -> None:
-        wait_until_equal("the running lookups", self.running_lookups, set())
+        strict_wait_until_equal("the running lookups", self.running_lookups, set())
 
     def wait_for_problem(self, problem: str | None) -> None:
-        wait_until_equal("the store's problem", lambda: self.store.problem, problem)
+        strict_wait_until_equal("the store's problem", lambda: self.store.problem, problem)
 
     def wait_until_file_events_are_handled(self) -> Digest:
         """Add a marker blob, and wait for it. File events keep their order, so the earlier ones are then handled."""
@@ -186,7 +186,9 @@ def test_an_outage_is_logged_once_however_many_attempts_fail(node: Node, monkeyp
 
     with capture_logs() as logs:
         node.store.start(node.watcher)
-        wait_until("three attempts to connect", lambda: containerd.attempt_count, satisfies=lambda count: count >= 3)
+        strict_wait_until(
+            "three attempts to connect", lambda: containerd.attempt_count, satisfies=lambda count: count >= 3
+        )
         node.wait_for_problem("containerd is down")
         node.store.stop()
 
@@ -202,7 +204,7 @@ def test_a_bug_does_not_fill_the_log_with_tracebacks(node: Node, monkeypatch: py
 
     with capture_logs() as logs:
         node.store.start(node.watcher)
-        wait_until("the bug is logged", lambda: logs)
+        strict_wait_until("the bug is logged", lambda: logs)
         gevent.sleep(0.02)  # enough for many further attempts
         node.store.stop()
 
@@ -235,7 +237,7 @@ def test_a_listing_does_not_undo_the_events_that_arrive_during_it(node: Node) ->
         containerd.put_image(f"{NAME}:fresh", fresh_image)
         for tag in ("deleted", "moved", "fresh"):
             containerd.send_image_event(f"{NAME}:{tag}")
-        wait_until_equal("the number of events that the store has not taken", containerd.pending_events.qsize, 0)
+        strict_wait_until_equal("the number of events that the store has not taken", containerd.pending_events.qsize, 0)
 
     containerd.during_next_listing = delete_move_and_create_names
     node.start_and_list()
@@ -249,7 +251,7 @@ def test_a_failed_listing_is_repeated_and_loses_no_event(node: Node) -> None:
     def send_event_and_fail() -> None:
         node.containerd.put_image(IMAGE_NAME, image)
         node.containerd.send_image_event(IMAGE_NAME)
-        wait_until("the store has the image of the event", node.store.inventory.images)
+        strict_wait_until("the store has the image of the event", node.store.inventory.images)
         raise StoreUnavailable("broken off")
 
     node.containerd.during_next_listing = send_event_and_fail
@@ -286,7 +288,7 @@ def test_a_new_file_is_reported_and_so_is_its_deletion(node: Node) -> None:
 def test_deleting_a_file_ends_its_lookup(node: Node) -> None:
     node.start_and_watch()
     digest = write_blob(node.containerd.root, b"another namespace's")
-    wait_until_equal("the running lookups", node.running_lookups, {digest})
+    strict_wait_until_equal("the running lookups", node.running_lookups, {digest})
 
     node.containerd.file_of(digest).unlink()
     marker = node.wait_until_file_events_are_handled()
@@ -604,13 +606,13 @@ def test_a_root_that_is_mounted_later_is_used_from_the_next_listing_on(node: Nod
     node.containerd.hidden_root = tmp_path / "not/mounted"
     digest = node.containerd.put_blob(b"content")
     node.start_and_list()
-    wait_until("the store has a problem with the files", lambda: node.store.files_problem)
+    strict_wait_until("the store has a problem with the files", lambda: node.store.files_problem)
     node.watcher.wait_for_blobs(digest)
 
     write_blob(node.containerd.root, b"content")
     node.store._schedule.request_listing(within_s=0.0)
 
-    wait_until_equal("the problem with the files", lambda: node.store.files_problem, None)
+    strict_wait_until_equal("the problem with the files", lambda: node.store.files_problem, None)
     assert node.store.contents.keys() == {digest}
     assert node.containerd.subscription_count == 1
 
@@ -630,7 +632,7 @@ def _assert_old_root_is_given_up_for_good(node: Node, image: TestImage, logs: li
     assert node.store.files_problem == entry["reason"]
 
     node.containerd.break_event_stream()
-    wait_until_equal("the number of subscriptions", lambda: node.containerd.subscription_count, 2)
+    strict_wait_until_equal("the number of subscriptions", lambda: node.containerd.subscription_count, 2)
     assert _root_in_use(node.store) is None
 
 
