@@ -1,7 +1,11 @@
 """Tests for the faults of `config_path`, the setting that tells containerd where its hosts.toml files are.
 
 The setting may be a list of directories, separated by colons. Since 2.1, containerd normally pulls with its *transfer
-service*, which does not split such a list. A *drop-in* is a file that containerd's config.toml imports.
+service*, which does not split such a list.
+
+The fixture `node` runs containerd 2.2, and its config.toml names the mirror's directory, `node.certs_dir`. Some
+versions also report their settings (`become_version_1`, `export_settings`), which the doctor trusts more than the file.
+The fake containerd reads no files, so a test sets `asks_mirror = False` to let the doctor's test pull miss the mirror.
 """
 
 from pathlib import Path
@@ -176,7 +180,7 @@ def test_a_list_is_a_fault_beside_settings_that_change_nothing(tmp_path: Path, s
     assert _judge_config_file(main_file, ContainerdVersion(2, 2), certs_dir="/a") == ["config-path-list"]
 
 
-# -- drop-ins --
+# -- drop-ins, the files that containerd's config.toml imports --
 
 
 def _override_with_drop_in(node: FakeNode, text: str) -> None:

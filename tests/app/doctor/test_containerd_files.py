@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from app.doctor.containerd_files import UnreadableConfig, read_configuration
+from app.doctor.containerd_files import UnreadableConfig, find_routes, read_configuration, read_registry_headers
+from app.hosts.check_file import RegistryHeaders
 
 
 def _write_config_file(path: Path, *, imports: list[str], sets: list[str]) -> None:
@@ -40,3 +41,33 @@ def test_a_missing_file_is_an_error(tmp_path: Path) -> None:
     """This happens in a pod that does not mount the file."""
     with pytest.raises(UnreadableConfig, match="No such file"):
         read_configuration(tmp_path / "config.toml")
+
+
+@pytest.mark.parametrize(
+    ("config_text", "headers"),
+    [
+        pytest.param(None, {}, id="no file"),
+        pytest.param(
+            'version = 2\n[plugins."io.containerd.grpc.v1.cri".registry.headers]\nK = ["a", "b"]',
+            {"K": ["a", "b"]},
+            id="version 2",
+        ),
+        pytest.param(
+            'version = 3\n[plugins."io.containerd.cri.v1.images".registry.headers]\nK = ["a"]',
+            {"K": ["a"]},
+            id="version 3",
+        ),
+        pytest.param("[plugins", None, id="unknown after invalid TOML"),
+        pytest.param("plugins.cri.registry.headers = 7", None, id="unknown after a wrong type"),
+    ],
+)
+def test_the_headers_for_all_registries_come_from_containerds_config(
+    tmp_path: Path, config_text: str | None, headers: RegistryHeaders | None
+) -> None:
+    """The mirror needs these headers when it checks whether a registry is down. None means that they are unknown."""
+    config = tmp_path / "config.toml"
+    if config_text:
+        config.write_text(config_text)
+
+    assert read_registry_headers(config) == headers
+    assert find_routes(tmp_path / "certs.d", config).knows_headers is (headers is not None)

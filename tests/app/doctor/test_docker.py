@@ -2,6 +2,8 @@
 
 Once a registry's hosts.toml names a mirror, Docker ignores `insecure-registries` and `registry-mirrors` of its
 daemon.json for that registry. That is a fault, unless the hosts.toml has a setting with the same effect.
+
+`node.docker.info` is the output of `docker info`. The host has images of docker.io and reg.test:5000.
 """
 
 import pytest
@@ -21,14 +23,19 @@ INSECURE_REGISTRY = {"IndexConfigs": {"docker.io": {"Secure": True}, "reg.test:5
 HUB_CACHE = {"Mirrors": ["https://cache.test/"]}
 
 
+def _write_hosts_with_mirror(node: FakeNode, directory: str, *, top_level: str = "", hosts: str = "") -> None:
+    """Write a hosts.toml as `rykte mirror add` does: `top_level` settings, the mirror, and then the other `hosts`."""
+    node.write_hosts_with_last_entry(directory, f"{CREATED_BY_RYKTE}{top_level}\n{MIRROR_TABLE}{hosts}\n")
+
+
 @pytest.fixture
 def node(node: FakeNode) -> FakeNode:
     """A healthy Docker host. Its containerd has no CRI plugin, so only Docker's pulls reach the mirror."""
     node.namespace = "moby"
     node.config_file.write_text('disabled_plugins = ["cri"]\n')
     node.containerd.asks_mirror = False
-    node.write_hosts_with_last_entry("_default", CREATED_BY_RYKTE + MIRROR_TABLE)
-    node.facts["needs_registry_check"] = False
+    _write_hosts_with_mirror(node, "_default")
+    node.facts["needs_registry_check"] = False  # Docker can't check for the mirror whether a registry is down
     return node
 
 
@@ -36,10 +43,8 @@ def test_docker_makes_the_test_pull_of_a_healthy_host(node: FakeNode) -> None:
     node.docker.info["Containerd"] = {"Address": str(node.socket)}
     # Each entry of daemon.json is repeated in a hosts.toml.
     node.docker.info["RegistryConfig"] = INSECURE_REGISTRY | HUB_CACHE
-    node.write_hosts_with_last_entry(
-        "reg.test:5000", f'{CREATED_BY_RYKTE}server = "http://reg.test:5000"\n{MIRROR_TABLE}'
-    )
-    node.write_hosts_with_last_entry("docker.io", f'{CREATED_BY_RYKTE}{MIRROR_TABLE}[host."https://cache.test"]\n')
+    _write_hosts_with_mirror(node, "reg.test:5000", top_level='server = "http://reg.test:5000"')
+    _write_hosts_with_mirror(node, "docker.io", hosts='[host."https://cache.test"]')
 
     assert_healthy(node)
     assert len(node.docker.pulled_images) == 1
@@ -108,7 +113,7 @@ def test_only_an_active_setting_for_the_registry_replaces_insecure_registries(
     node: FakeNode, top_level: str, hosts: str, is_ignored: bool
 ) -> None:
     node.docker.info["RegistryConfig"] = INSECURE_REGISTRY
-    node.write_hosts_with_last_entry("reg.test:5000", f"{CREATED_BY_RYKTE}{top_level}\n{MIRROR_TABLE}{hosts}\n")
+    _write_hosts_with_mirror(node, "reg.test:5000", top_level=top_level, hosts=hosts)
 
     faults = node.find_faults()
 
@@ -129,7 +134,7 @@ def test_only_a_host_or_server_with_the_same_address_replaces_a_registry_mirror(
     node: FakeNode, top_level: str, hosts: str, is_ignored: bool
 ) -> None:
     node.docker.info["RegistryConfig"] = HUB_CACHE
-    node.write_hosts_with_last_entry("docker.io", f"{CREATED_BY_RYKTE}{top_level}\n{MIRROR_TABLE}{hosts}\n")
+    _write_hosts_with_mirror(node, "docker.io", top_level=top_level, hosts=hosts)
 
     faults = node.find_faults()
 

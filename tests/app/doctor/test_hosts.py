@@ -1,9 +1,19 @@
-"""Tests for the faults of hosts.toml files, and for finding the mirror among their hosts (hosts.py, hosts_mirrors.py).
+"""Tests for the faults of hosts.toml files, and for finding the mirror (Rykte on this node) among their hosts.
 
 For each pull, containerd reads one file: that in the registry's own directory, or else that in `_default`. It asks the
-file's hosts in order, and then its `server`. The node has images of `docker.io` and `reg.test:5000`.
+file's hosts in order, and then its `server`. The fixture `node` has images of `docker.io` and `reg.test:5000`, and only
+this file, in `_default`:
 
-The tests also cover `hosts_file.py`, which reads the files.
+    server = "https://upstream.test"
+    [host."http://127.0.0.1:5000"]            the mirror (`MIRROR_TABLE`)
+    [host."https://upstream.test"]            the server again, as a host
+    [host."http://127.0.0.1:5000/last/v2"]    the mirror's *last entry*, where it learns that the others have failed
+
+`write_hosts` writes a text as it is. `write_hosts_with_last_entry` adds what the text lacks of the first, third and
+fourth line, since a missing last entry would be a second fault.
+
+The doctor also makes a test pull. The fake containerd reads no files, so a test sets `asks_mirror = False` if that pull
+is to miss the mirror. The tests cover hosts.py, hosts_mirrors.py and hosts_file.py.
 """
 
 import pytest
@@ -24,6 +34,12 @@ OTHER_HOST_TABLE = '[host."https://a.test"]\n'
 NODE_PORT_TABLE = '[host."http://10.9.9.9:30020"]\n'
 #: If no file leads to the mirror, the test pull does not reach it either.
 SYMPTOM = ["mirror-not-asked"]
+
+
+def _listed(registry: str) -> str:
+    """Return how a finding's entry for this registry begins. A whole entry is `REGISTRY (PATH OF ITS FILE)`."""
+    return f"{registry} ("
+
 
 # -- no file has the mirror --
 
@@ -81,13 +97,13 @@ def test_an_own_file_with_other_hosts_hides_the_default(node: FakeNode) -> None:
 def test_an_own_file_with_only_a_server_hides_the_default(node: FakeNode) -> None:
     node.write_hosts("reg.test:5000", 'server = "http://reg.test:5000"\n')
 
-    assert_fault(node, "registry-not-mirrored", text="reg.test:5000 (")
+    assert_fault(node, "registry-not-mirrored", text=_listed("reg.test:5000"))
 
 
 @pytest.mark.parametrize(
     ("directory_name", "text"),
     [
-        pytest.param("docker.io", "docker.io (", id="plain name"),
+        pytest.param("docker.io", _listed("docker.io"), id="plain name"),
         pytest.param("reg.test_5000_", "reg.test_5000_/hosts.toml", id="containerd's spelling of a port"),
     ],
 )
@@ -101,7 +117,7 @@ def test_a_default_without_the_mirror_affects_the_registries_without_an_own_file
     node.write_hosts_with_last_entry("docker.io", CREATED_BY_RYKTE + MIRROR_TABLE)
     node.write_hosts("_default", OTHER_HOST_TABLE)
 
-    assert_fault(node, "registry-not-mirrored", text="reg.test:5000 (")
+    assert_fault(node, "registry-not-mirrored", text=_listed("reg.test:5000"))
 
 
 def test_another_name_of_a_mirrored_registry_needs_the_mirror_too(node: FakeNode) -> None:
@@ -109,7 +125,7 @@ def test_another_name_of_a_mirrored_registry_needs_the_mirror_too(node: FakeNode
     node.containerd.registries_of_images = ("registry-1.docker.io",)
     (node.certs_dir / "registry-1.docker.io").mkdir()
 
-    assert_fault(node, "registry-not-mirrored", text="registry-1.docker.io (")
+    assert_fault(node, "registry-not-mirrored", text=_listed("registry-1.docker.io"))
 
 
 def test_a_registry_without_images_on_the_node_needs_no_mirror(node: FakeNode) -> None:
@@ -142,10 +158,11 @@ def test_the_mirror_may_replace_a_remote_registry(node: FakeNode) -> None:
 
 
 def test_the_mirror_cannot_replace_a_registry_on_localhost(node: FakeNode) -> None:
+    """Each node has a different registry under such a name, so no mirror resolves its tags."""
     node.write_hosts_with_last_entry("_default", f'server = "{MIRROR_URL}"\n{MIRROR_TABLE}')
     node.containerd.registries_of_images = ("localhost:5000",)
 
-    assert_fault(node, "registry-cut-off", text="localhost:5000 (")
+    assert_fault(node, "registry-cut-off", text=_listed("localhost:5000"))
 
 
 def test_an_own_file_keeps_a_registry_on_localhost_reachable(node: FakeNode) -> None:
@@ -279,6 +296,7 @@ def test_a_credential_that_the_mirror_refuses_is_reported(node: FakeNode, header
 
 
 def _run_doctor_in_pod_of_mirror(node: FakeNode) -> None:
+    """A pod can't reach the node's loopback address, so let the mirror respond at its address for peers."""
     node.is_doctor_in_pod = True
     node.network.identities[REGISTRY_ADDRESSES["n1"]] = mirror_identity("n1")
 

@@ -1,7 +1,14 @@
-"""Tests for the finding about a hosts.toml that lacks the *last entry*.
+"""Tests for the fault `hosts-single-entry`: a hosts.toml lacks the mirror's *last entry*.
 
-That entry names the mirror a second time, behind the registry. A request there tells the mirror that the registry has
-failed, and that it may resolve the tag itself.
+The mirror (Rykte on this node) may resolve a tag only if the registry has failed. containerd tries the hosts of a file
+in order, so the mirror learns that from a request at a second entry, behind the registry:
+
+    [host."http://127.0.0.1:5000"]            the mirror (`MIRROR_TABLE`)
+    [host."https://a.test"]                   the registry
+    [host."http://127.0.0.1:5000/last/v2"]    the last entry
+
+The fixture `node` has images of docker.io and reg.test:5000. The file in `_default` applies to each registry without a
+directory of its own. A finding lists the affected registries as `REGISTRY (PATH OF ITS FILE)`.
 """
 
 from app.hosts.blocks import BEGIN_MARKER
@@ -11,13 +18,14 @@ from app.hosts.registries import Registry
 from tests.app.doctor.assertions import assert_fault, assert_healthy
 from tests.app.doctor.fake_node import MIRROR_TABLE, MIRROR_URL, FakeNode
 
-#: Bottlerocket sorts the hosts, so no entry can stay last. There, this path tells the mirror that none follows.
+#: The operating system Bottlerocket sorts the hosts, so no entry can stay last. There, this *single entry* tells the
+#: mirror that none follows. That is enough only if containerd asks just one host besides the mirror.
 SINGLE_ENTRY_TABLE = f'[host."{MIRROR_URL}/single/v2"]\n'
 
 
 def _run_mirror_add(node: FakeNode) -> None:
     """Write the files as `rykte mirror add` does: `_default`, and one for each registry of the node's images."""
-    node.write_hosts("_default", "[host]")
+    node.write_hosts("_default", "[host]")  # empties the file that the fixture has written
     HostsFiles(node.certs_dir).add(
         [Registry.parse("_default")],
         Mirrors((MIRROR_URL,), token="Bearer new"),
@@ -54,6 +62,7 @@ def test_a_single_entry_is_not_enough_beside_a_cache(node: FakeNode) -> None:
 
 
 def test_a_new_registry_without_an_own_file_is_named_unless_it_is_on_localhost(node: FakeNode) -> None:
+    """The command's `_default` can't name a registry, so it has no last entry. A registry on localhost needs none."""
     _run_mirror_add(node)
     node.containerd.registries_of_images = ("docker.io", "new.test", "localhost:5000")
 

@@ -1,86 +1,131 @@
 """Tests for the hosts.toml files that bypass a strict registry, or keep containerd from reaching it.
 
-A *strict* registry must approve each pull, so only the registry itself may resolve its tags. `strict_prefixes` has the
-beginnings of strict images' names. The node has images of `docker.io` and `reg.test:5000` by default.
+A *strict* registry must approve each pull. So the mirror (Rykte on this node) must not turn its tags into digests, and
+containerd must be able to ask the registry itself.
+
+containerd tries the hosts of a file in order, and then its `server`, which is the registry unless the file names
+another. The fixture `node` has images of docker.io and reg.test:5000. Its only file is in `_default`, the directory for
+all registries without one of their own:
+
+    server = "https://upstream.test"
+    [host."http://127.0.0.1:5000"]            the mirror, which is asked for tags and digests
+    [host."https://upstream.test"]            the server again, as a host
+    [host."http://127.0.0.1:5000/last/v2"]    the mirror again, where it learns that the hosts above have failed
+
+A file that asks the mirror for tags needs that last line, or the doctor would report an unrelated fault.
 """
 
 import pytest
 
 from tests.app.doctor.assertions import assert_fault, assert_healthy
-from tests.app.doctor.fake_node import (
-    MIRROR_TABLE,
-    MIRROR_URL,
-    FakeNode,
-)
+from tests.app.doctor.fake_node import MIRROR_URL, FakeNode
 
 #: The prefix for `--strict-registry '*'`.
 ALL_IMAGES = ""
-#: containerd asks this mirror for digests, but not for tags.
-MIRROR_TABLE_WITHOUT_TAGS = f'{MIRROR_TABLE}capabilities = ["pull"]\n'
-#: With this file, containerd asks only the mirror, and never the registry.
-MIRROR_AS_SERVER = f'server = "{MIRROR_URL}"\n{MIRROR_TABLE}'
-HARBOR_AS_SERVER = 'server = "https://harbor.test:8443/v2/hub"\n'
 
-# -- tags --
+
+def _make_strict(node: FakeNode, *image_prefixes: str) -> None:
+    """Act as if the mirror ran with `--strict-registry` for the images whose names begin like this."""
+    node.facts["strict_prefixes"] = image_prefixes
+
+
+def _listed(registry: str) -> str:
+    """Return how a finding's entry for this registry begins. A whole entry is `REGISTRY (PATH OF ITS FILE)`."""
+    return f"{registry} ("
+
+
+# -- containerd asks the mirror for strict tags --
+# The mirror declines such requests. But while it is stopped, any process can take its port and respond to them.
 
 
 def test_the_mirror_must_not_be_asked_for_the_tags_of_a_strict_registry(node: FakeNode) -> None:
-    node.facts["strict_prefixes"] = ("reg.test/",)
+    _make_strict(node, "reg.test/")
 
-    assert_fault(node, "strict-tags-exposed", text="reg.test:5000 (")
+    assert_fault(node, "strict-tags-exposed", text=_listed("reg.test:5000"))
 
 
 def test_the_mirror_may_be_asked_for_tags_if_only_a_part_of_the_registry_is_strict(node: FakeNode) -> None:
-    node.facts["strict_prefixes"] = ("reg.test/team/",)
+    """A hosts.toml applies to a whole registry, so it can't keep only the tags of `team` from the mirror."""
+    _make_strict(node, "reg.test/team/")
 
     assert_healthy(node)
 
 
-# -- a strict registry that containerd never asks --
+# -- a strict registry is *cut off*: the mirror has replaced it as the server, so containerd never asks it --
+
+FILE_WITH_ONLY_THE_MIRROR = f"""\
+server = "{MIRROR_URL}"
+[host."{MIRROR_URL}"]
+[host."{MIRROR_URL}/last/v2"]
+"""
 
 
 def test_a_strict_registry_is_cut_off_even_if_the_node_has_none_of_its_images(node: FakeNode) -> None:
-    node.facts["strict_prefixes"] = ("reg.test/team/",)
+    _make_strict(node, "reg.test/team/")
     node.containerd.registries_of_images = ("docker.io",)
-    node.write_hosts_with_last_entry("_default", MIRROR_AS_SERVER)
+    node.write_hosts("_default", FILE_WITH_ONLY_THE_MIRROR)
 
-    assert_fault(node, "registry-cut-off", text="reg.test (")
+    assert_fault(node, "registry-cut-off", text=_listed("reg.test"))
 
 
 def test_a_registry_is_strict_at_each_of_its_ports(node: FakeNode) -> None:
-    node.facts["strict_prefixes"] = ("reg.test/",)
-    node.write_hosts_with_last_entry("reg.test:5000", MIRROR_AS_SERVER)
+    _make_strict(node, "reg.test/")
+    node.write_hosts("reg.test:5000", FILE_WITH_ONLY_THE_MIRROR)
 
-    assert_fault(node, "registry-cut-off", text="reg.test:5000 (", also=["strict-tags-exposed"])
+    assert_fault(node, "registry-cut-off", text=_listed("reg.test:5000"), also=["strict-tags-exposed"])
 
 
 def test_the_default_file_cuts_off_all_registries_if_all_are_strict(node: FakeNode) -> None:
-    node.facts["strict_prefixes"] = (ALL_IMAGES,)
+    _make_strict(node, ALL_IMAGES)
     node.containerd.registries_of_images = ("docker.io",)
-    node.write_hosts_with_last_entry("_default", MIRROR_AS_SERVER)
+    node.write_hosts("_default", FILE_WITH_ONLY_THE_MIRROR)
 
-    assert_fault(node, "registry-cut-off", text="all (", also=["strict-tags-exposed"])
+    assert_fault(node, "registry-cut-off", text=_listed("all"), also=["strict-tags-exposed"])
+
+
+FILE_WITH_CACHE_AS_SERVER = f"""\
+server = "https://cache.test"
+[host."{MIRROR_URL}"]
+capabilities = ["pull"]  # only digests, no tags
+[host."https://cache.test"]
+"""
 
 
 def test_a_cache_may_replace_a_strict_registry(node: FakeNode) -> None:
-    """Unlike the mirror, the cache may have strict images."""
-    node.facts["strict_prefixes"] = ("docker.io/",)
+    """The mirror declines strict tags, but the operator's cache may resolve them, so pulls can still succeed."""
+    _make_strict(node, "docker.io/")
     node.containerd.registries_of_images = ("docker.io",)
-    node.write_hosts(
-        "_default", f'server = "https://cache.test"\n{MIRROR_TABLE_WITHOUT_TAGS}[host."https://cache.test"]\n'
-    )
+    node.write_hosts("_default", FILE_WITH_CACHE_AS_SERVER)
 
     assert_healthy(node)
 
 
-# -- the images of `docker.io` come from a strict proxy, but peers would serve them without its approval --
+# -- the images of docker.io come from a strict proxy, harbor.test --
+# `--strict-registry` goes by an image's name, which still begins with docker.io. Unless that name is strict too, it is
+# *ordinary*, and peers serve the image without the proxy's approval.
+
+FILE_WITH_PROXY_AS_SERVER = f"""\
+server = "https://harbor.test:8443/v2/hub"
+[host."{MIRROR_URL}"]
+[host."https://harbor.test:8443/v2/hub"]
+[host."{MIRROR_URL}/last/v2"]
+"""
 
 
 def test_a_strict_server_behind_an_ordinary_name_is_reported(node: FakeNode) -> None:
-    node.facts["strict_prefixes"] = ("harbor.test/",)
-    node.write_hosts_with_last_entry("docker.io", HARBOR_AS_SERVER + MIRROR_TABLE)
+    _make_strict(node, "harbor.test/")
+    node.write_hosts("docker.io", FILE_WITH_PROXY_AS_SERVER)
 
     assert_fault(node, "registry-behind-other-name", text="leads docker.io to harbor.test")
+
+
+FILE_WITH_PROXY_AS_HOST = f"""\
+server = "https://upstream.test"
+[host."{MIRROR_URL}"]
+[host."https://harbor.test"]
+[host."https://upstream.test"]
+[host."{MIRROR_URL}/last/v2"]
+"""
 
 
 @pytest.mark.parametrize(
@@ -91,22 +136,30 @@ def test_a_strict_server_behind_an_ordinary_name_is_reported(node: FakeNode) -> 
     ],
 )
 def test_a_strict_host_behind_an_ordinary_name_is_reported(node: FakeNode, strict_prefixes: tuple[str, ...]) -> None:
-    node.facts["strict_prefixes"] = strict_prefixes
-    node.write_hosts_with_last_entry("docker.io", f'{MIRROR_TABLE}[host."https://harbor.test"]\n')
+    _make_strict(node, *strict_prefixes)
+    node.write_hosts("docker.io", FILE_WITH_PROXY_AS_HOST)
 
     assert_fault(node, "registry-behind-other-name", text="leads docker.io to harbor.test")
 
 
+FILE_WITH_TAGS_ONLY_FROM_PROXY = f"""\
+server = "https://harbor.test:8443/v2/hub"
+[host."{MIRROR_URL}"]
+capabilities = ["pull"]  # only digests, no tags
+"""
+
+
 def test_a_strict_server_behind_a_strict_name_is_healthy(node: FakeNode) -> None:
-    node.facts["strict_prefixes"] = ("harbor.test/", "docker.io/")
-    node.write_hosts("docker.io", HARBOR_AS_SERVER + MIRROR_TABLE_WITHOUT_TAGS)
+    _make_strict(node, "harbor.test/", "docker.io/")
+    node.write_hosts("docker.io", FILE_WITH_TAGS_ONLY_FROM_PROXY)
 
     assert_healthy(node)
 
 
 def test_a_strict_server_is_healthy_if_all_names_are_strict(node: FakeNode) -> None:
-    node.facts["strict_prefixes"] = (ALL_IMAGES,)
-    node.write_hosts("docker.io", HARBOR_AS_SERVER + MIRROR_TABLE_WITHOUT_TAGS)
-    node.write_hosts("_default", MIRROR_TABLE_WITHOUT_TAGS)
+    _make_strict(node, ALL_IMAGES)
+    node.write_hosts("docker.io", FILE_WITH_TAGS_ONLY_FROM_PROXY)
+    # reg.test:5000 is strict now too, so its file must not ask the mirror for tags either.
+    node.write_hosts("_default", f'[host."{MIRROR_URL}"]\ncapabilities = ["pull"]\n')
 
     assert_healthy(node)

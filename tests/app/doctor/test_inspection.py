@@ -1,6 +1,8 @@
 """Tests for a whole inspection: what the doctor can check on which node, and whether it can work with containerd.
 
-The other files of this folder plant the faults of the single topics, such as peers or hosts.toml files.
+The fixture `node` is healthy: a plain host with containerd 2.2, a running mirror and two peers, all of them fakes. A
+test *plants* a fault by changing one part. `assert_fault` then runs the doctor, and expects only this fault, with
+`text` in its finding. The other files of this folder cover the single topics, such as peers or hosts.toml files.
 """
 
 import re

@@ -1,4 +1,15 @@
-"""Tests for the faults that follow from what a running mirror reports about itself, its cluster and its store."""
+"""Tests for the faults that follow from what a running mirror reports about itself, its cluster and its store.
+
+The fixture `node` is the healthy node n1, which has been up for more than an hour, with the peers n2 and n3. A test
+changes one part of its mirror's report:
+
+- `status` is the document of `/api/v1/status`,
+- `members` has the rows of `/api/v1/members`, by node,
+- `facts` has the other fields of `InspectedNode`. Among them, `problems` has texts that other parts of the mirror have
+  worded, by the name of their fault.
+
+`assert_fault` runs the doctor, and expects only this fault. The finding must contain `text`, and blame `about`.
+"""
 
 import pytest
 

@@ -1,4 +1,8 @@
-"""Tests for the *obstacles* of a registry: the faults that keep containerd from the mirror when it pulls from there."""
+"""Tests for the *obstacles* of a registry: the faults that keep containerd from the mirror when it pulls from there.
+
+`rykte explain` names them. `PullObstacles` takes them from the doctor's last diagnosis of the node. That covers only
+the registries of the node's images, so if it has no matching error, `PullObstacles` reads the registry's hosts.toml.
+"""
 
 from collections import Counter
 from pathlib import Path
@@ -91,7 +95,7 @@ def test_a_fault_in_one_file_neither_hinders_other_registries_nor_hides_their_fa
     node: FakeNode, faulty_text: str, fault: str
 ) -> None:
     node.containerd.version_text = "1.7.34"  # only containerd 1.x has trouble with IPv6
-    node.network.required_credential = "Bearer new"
+    node.network.required_credential = "Bearer new"  # so that the mirror refuses a file without a credential
     node.write_hosts("_default", STOPPED_MIRROR_TABLE)
     node.write_hosts("a.test", faulty_text)
     node.write_hosts("without-mirror.test", "")

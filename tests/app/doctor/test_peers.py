@@ -1,5 +1,9 @@
 """Tests for the faults between the node n1 and its peers n2 and n3: their ports, keys, versions, names and clocks.
 
+The doctor runs on n1, the fixture `node`. It takes the peers from the gossip's list (`node.members`), and contacts both
+ports of each: the *registry port* 5000 (`http` in the list), which serves images, and the gossip port 7946 (`port`).
+`node.network.identities` says which program responds at each registry port.
+
 A fault that only one peer shows is `about` that peer. A fault that all peers show is probably n1's own.
 """
 
@@ -106,7 +110,7 @@ def test_a_closed_gossip_port_is_reported(node: FakeNode) -> None:
 
 
 def test_a_peer_that_udp_does_not_reach_is_reported_unless_it_is_gone(node: FakeNode) -> None:
-    node.members_without_udp = ["n3-a", "n9-gone"]
+    node.members_without_udp = ["n3-a", "n9-gone"]  # in the gossip, n3 has the name n3-a
 
     assert_fault(node, "peer-datagrams-lost", text="n3, of 2", about=("n3",))
 
