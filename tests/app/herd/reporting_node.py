@@ -1,0 +1,127 @@
+"""A node with a real `Reporter`, on which the test plays containerd with real files and a fake clock.
+
+In a rollout, one node downloads a new blob, and others copy its growing file. Another node, the blob's *coordinator*,
+arranges that, so the reporter tells it how far each download is. Here the node is "n1", and the coordinator is a fake:
+
+    node.track_registry_download(DIGEST)  # from now on, `node.file` is reported
+    node.next_report().offset             # 0
+    node.file.grow(MB)
+    node.next_report().offset             # 1_000_000
+"""
+
+from collections.abc import Callable
+from pathlib import Path
+from random import Random
+
+import gevent
+import pytest
+from gevent.queue import Empty, Queue
+
+from app.content.growth import GrowthWatcher
+from app.herd.members import Level
+from app.herd.messages import Report, ReportReply, RootQuery, RootQueryReply
+from app.herd.reporter import Reporter
+from app.herd.settings import (
+    SETTLE_INTERVAL_S,
+)
+from app.oci.key import Digest
+from lab.fakes.peers import REGISTRY
+from tests.app.herd.growing_file import GrowingFile
+from tests.app.herd.network import Network
+from tests.app.herd.node_with_roots import DirectoryWithoutHolders, NodeWithRoots
+
+MB = 1_000_000
+#: The blob that `node.file` is a download of.
+CONTENT = Random(2).randbytes(3 * MB)
+DIGEST = Digest.of(CONTENT)
+_REPORT_TIMEOUT_S = 10
+
+
+class FakeCoordinator:
+    """Queues the reports, and responds to each with `reply`."""
+
+    def __init__(self) -> None:
+        self.reports: Queue[Report] = Queue()
+        self.reply: ReportReply | None = None
+        self.on_report: Callable[[Report], None] = lambda _report: None
+
+    def report(self, report: Report) -> ReportReply | None:
+        self.on_report(report)
+        self.reports.put(report)
+        return self.reply
+
+
+class ReportingNode(NodeWithRoots):
+    """A node whose containerd has begun to download `CONTENT` into `file`, which is still empty and not reported."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__()
+        self.growth = GrowthWatcher()
+        self.coordinator = FakeCoordinator()
+        members = Network("n1", "n2").nodes["n1"].members
+        self.reporter = Reporter(
+            self.store,
+            self.pulls,
+            self.roots,
+            self.growth,
+            members,
+            DirectoryWithoutHolders(),
+            self.coordinator,
+            self.clock,
+        )
+        self._directory = directory
+        self._files: list[GrowingFile] = []
+        self.file = self.create_file(CONTENT)
+
+    def create_file(self, content: bytes) -> GrowingFile:
+        file = GrowingFile(self.store, self._directory, content)
+        self._files.append(file)
+        return file
+
+    def stop(self) -> None:
+        self.reporter.stop()
+        self.growth.stop()
+        for file in self._files:
+            file.cancel()
+
+    def track_registry_download(self, digest: Digest) -> None:
+        self.reporter.track_registry_download(digest, REGISTRY, Level.CLUSTER)
+
+    def track_copy(self, digest: Digest, *, parent: str, levels: Level = Level.CLUSTER) -> None:
+        self.reporter.track_copy(digest, REGISTRY, levels, parent)
+
+    def next_report(self, awaited: str = "a report") -> Report:
+        try:
+            return self.coordinator.reports.get(timeout=_REPORT_TIMEOUT_S)
+        except Empty:
+            pytest.fail(f"waited in vain for {awaited}; the reporter has these downloads: {self.reporter.downloads}")
+
+    def skip_to_report_of_end(self) -> Report:
+        while True:
+            report = self.next_report("the report that a download has ended")
+            if report.ended:
+                return report
+
+    def answer_as_root(self, digest: Digest) -> RootQueryReply:
+        return self.reporter.answer_root_query(RootQuery(digest, registry=REGISTRY))
+
+    def promises(self, digest: Digest) -> bool:
+        """Return whether this node tells a coordinator that it has the blob or is going to download it."""
+        return self.answer_as_root(digest).is_pulled
+
+    @property
+    def awaiting_registry(self) -> set[Digest]:
+        """The reported downloads that have got no byte from the registry yet."""
+        return {digest for digest, download in self.reporter.downloads.items() if download.awaits_registry}
+
+
+def let_reporter_run() -> None:
+    """Wait until the reporter has handled all changes of files. On a busy machine, a sleep alone may end too early."""
+    gevent.sleep(2 * SETTLE_INTERVAL_S)
+    gevent.idle()
+
+
+def let_reporter_look_at(file: GrowingFile) -> None:
+    """Wake the greenlet that follows this file, which would not notice a step of the fake clock."""
+    file.path.touch()
+    let_reporter_run()
