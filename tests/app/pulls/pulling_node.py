@@ -12,6 +12,7 @@ from random import Random
 
 from app.content.values import Image, Ingest
 from app.hosts.air_gaps import AirGaps
+from app.oci.admission import Admission
 from app.oci.key import Digest, Key, Tag
 from app.pulls.record import Pull
 from app.pulls.resolve import ResolveRequest
@@ -38,6 +39,10 @@ def query(kind: Kind, reference: Digest | Tag, start: int | None = 0, registry: 
     return Query(kind, Key(registry, "app", reference), download_start=start, client=Client(acts_like_containerd=True))
 
 
+def size_of(image: TestImage) -> int:
+    return sum(len(blob.content) for blob in image.blobs.values())
+
+
 def wide_image(number: int, layers: int = 999) -> TestImage:
     """Return an image with many tiny layers. Images with different numbers share none of them."""
     return build_image([b"%d %d" % (number, each) for each in range(layers)])
@@ -52,14 +57,18 @@ class PullingNode:
         node.commit(layer)
         node.store_image()
 
-    The table notices progress and the end of a pull only during `pass_time`. The registry `private.test` is not shared.
+    The table notices progress and the end of a pull only during `pass_time`.
+
+    `admission` says which content the nodes share. By default, they don't share the manifests of `private.test`.
     """
 
-    def __init__(self, store: FakeStore | None = None, air_gaps: AirGaps | None = None) -> None:
+    def __init__(
+        self, store: FakeStore | None = None, air_gaps: AirGaps | None = None, admission: Admission | None = None
+    ) -> None:
         self.store = store or FakeStore()
         self.clock = FakeClock()
         self.metrics = Metrics()
-        admission = make_admission(strict=("private.test/",))
+        admission = admission or make_admission(strict=("private.test/",))
         air_gaps = air_gaps or make_air_gaps()
         self.pulls = Pulls(self.store, self.clock, self.metrics, admission, air_gaps, Random(1), wall_clock=self.clock)
 

@@ -76,7 +76,7 @@ def test_a_pull_fails_with_its_lease_although_its_partial_download_stays(
     _assert_states(node, "running")
 
     node.end_all_leases()
-    node.pass_time(5 * END_DELAY_S)
+    node.pass_time(5 * END_DELAY_S)  # ample time to notice the failure
     _assert_states(node, "failed")
     assert pull.state == PullState.FAILED
     assert pull.seconds(node.clock()) == pytest.approx(30)  # its time ends with the lease
