@@ -159,7 +159,7 @@ class ResolvingNode:
         self._store_tag(image, is_imported=False)
 
     def import_image(self, image: TestImage, *, is_marked: bool = False) -> None:
-        """Import the image under `TAG`. Without containerd's mark, that looks just like the end of a pull."""
+        """Import the image under `TAG`. That looks just like the end of a pull, unless an annotation marks it."""
         self._store_tag(image, is_imported=is_marked)
 
     def _store_tag(self, image: TestImage, *, is_imported: bool) -> None:

@@ -5,35 +5,30 @@ the registry has named most recently. So each node's mirror (Rykte) notes when t
 image: the tag's *confirmation*. If a pull begins at 12:00 and ends at 12:05, the confirmation is 12:00, because the tag
 may have moved during the download.
 
-The mirror never sees the registry's response. It sees a pull begin, sees its request for the manifest unless the node
-has the image already, and sees containerd store the tag. But an import stores a tag too, and not always with a mark. So
-the mirror must find the pull, if any, that has led to the stored image.
+The mirror never sees the registry's response, only that containerd stores the tag. But an import from an archive stores
+a tag too. So the mirror must find the pull, if any, that has led to the stored image.
 
-The node starts with `OLD_IMAGE` under `TAG`, never confirmed. An attempt to pull ends at the next `pass_time`, unless
-it is slow or `is_lasting`.
+The node starts with `OLD_IMAGE` under `TAG`, never confirmed. A test plays containerd with these steps:
+
+    begin_attempt()          a pull of `TAG` begins, and goes to the registry
+    attempt_pull()           the same, but the registry gives no digest
+    request_manifest(image)  the pull has its digest, and begins to download
+    finish_pull(image)       containerd stores `TAG`, and so does `import_image`
+    pass_time(seconds)       ends each attempt that is not `is_lasting`, whereas `clock.now += 1` lets it run on
+
+`test_confirming_parallel_pulls.py` has the cases with several pulls at once.
 """
 
-from dataclasses import replace
-
-import gevent
 import pytest
 
-from app.oci.key import Key, parse_image_name
-from app.source import Kind, Query
 from app.upstream.result import CheckResult
 from lab.images import TestImage
-from tests.app.upstream.check_results import (
-    GOT_401,
-    GOT_404,
-    GOT_DIGEST,
-)
+from tests.app.upstream.check_results import GOT_401, GOT_404, GOT_DIGEST
 from tests.app.upstream.resolving_node import (
     HOLDER_AGE_S,
-    NAME,
     NEW_IMAGE,
     OLD_IMAGE,
     TAG,
-    UNHELD_TAG,
     MakeNode,
     ResolvingNode,
 )
@@ -46,15 +41,12 @@ def node(make_node: MakeNode) -> ResolvingNode:
     return make_node()
 
 
-# -- one pull: a stored image is confirmed only if a running pull has brought it --
+# -- a stored image is confirmed only if a running pull has brought it --
 
 
-def test_a_running_pull_confirms_only_its_own_image_and_from_its_beginning(
-    node: ResolvingNode,
-) -> None:
+def test_a_running_pull_confirms_only_its_own_image_and_from_its_beginning(node: ResolvingNode) -> None:
     node.begin_attempt(is_lasting=True)
     node.request_manifest(NEW_IMAGE)
-
     node.pass_time(100)
 
     node.import_image(OLD_IMAGE)
@@ -89,154 +81,46 @@ def test_an_import_after_a_failed_pull_confirms_nothing(
 ) -> None:
     node.upstream.result = result  # what the mirror finds when it checks the registry after the failed pull
     node.attempt_pull()  # gets no digest
-
     node.wait_until_kubelet_retries()
 
     node.import_image(image)
+
     assert node.confirmation_age_s() is NEVER_CONFIRMED
 
 
 def test_a_marked_import_is_not_mistaken_for_the_end_of_a_running_pull(node: ResolvingNode) -> None:
+    """An archive usually names its image in an annotation. No pull leaves that, so it *marks* an import."""
     node.begin_attempt()
-
     node.clock.now += 1
 
     node.import_image(OLD_IMAGE, is_marked=True)
+
     assert node.confirmation_age_s() is NEVER_CONFIRMED
 
 
 # -- outages: the cluster takes the digest from a node that has the image (a holder), not from the registry --
 # The copy inherits the holder's confirmation, which is `HOLDER_AGE_S` old. Otherwise copying would rejuvenate an image.
+# `attempt_pull` returns "outage" if the cluster has resolved the tag in this way.
 
 
 def test_a_pull_in_an_outage_inherits_the_confirmation_of_the_holder(node: ResolvingNode) -> None:
+    """The pull requests no manifest, as when the node has the image already."""
     node.upstream.go_down(TAG)
     assert node.attempt_pull() == "outage"
-
     node.pass_time(5)
 
     node.finish_pull(OLD_IMAGE)
+
     assert node.confirmation_age_s() == HOLDER_AGE_S + 5
 
 
-def test_a_download_in_an_outage_inherits_the_confirmation_of_the_holder(
-    node: ResolvingNode,
-) -> None:
+def test_a_download_in_an_outage_inherits_the_confirmation_of_the_holder(node: ResolvingNode) -> None:
+    """Unlike the pull above, this one goes on to request the manifest, and still runs when the image is stored."""
     node.upstream.go_down(TAG)
     assert node.attempt_pull(is_lasting=True) == "outage"
-
     node.request_manifest(OLD_IMAGE)
     node.pass_time(10)
 
     node.finish_pull(OLD_IMAGE)
+
     assert node.confirmation_age_s() == HOLDER_AGE_S + 10
-
-
-# -- several pulls at once: a tag is confirmed from the beginning of the pull that has brought its image --
-# containerd downloads each manifest only once. While it does, the manifest is in `store.locked`, and other pulls wait.
-
-
-def test_the_download_of_another_tag_does_not_prevent_the_confirmation(node: ResolvingNode) -> None:
-    node.begin_attempt(TAG)
-    node.begin_attempt(UNHELD_TAG)
-    node.request_manifest(NEW_IMAGE)  # for `UNHELD_TAG`; the pull of `TAG` needs no download
-
-    node.clock.now += 1
-
-    node.finish_pull(OLD_IMAGE)
-    assert node.confirmation_age_s() == 1
-
-
-def test_the_second_tag_of_one_image_is_confirmed_by_its_own_pull(
-    node: ResolvingNode,
-) -> None:
-    node.begin_slow_pull(UNHELD_TAG, NEW_IMAGE, run_for_s=10)
-    node.begin_slow_pull(TAG, NEW_IMAGE, run_for_s=10)
-
-    node.pass_time(50)
-
-    node.finish_pull(NEW_IMAGE)
-    assert node.confirmation_age_s() == 10 + 50
-
-
-def test_a_pull_by_digest_at_the_same_time_does_not_prevent_the_confirmation(node: ResolvingNode) -> None:
-    node.begin_attempt(is_lasting=True)
-    name_with_digest = replace(TAG, reference=NEW_IMAGE.digest)
-    node.rule.record_request(Query(Kind.MANIFEST, name_with_digest, begins_pull=True))
-    node.request_manifest(NEW_IMAGE)
-
-    node.pass_time(10)
-
-    node.finish_pull(NEW_IMAGE)
-    assert node.confirmation_age_s() == 10
-
-
-def test_a_pull_that_waits_for_a_locked_manifest_confirms_from_its_own_beginning(node: ResolvingNode) -> None:
-    node.store.locked = {NEW_IMAGE.digest}
-    node.begin_slow_pull(TAG, run_for_s=10)
-    node.pass_time(90)
-
-    # Another pull finishes the download, so the pull of `TAG` never requests the manifest.
-    node.store.put_blob(NEW_IMAGE.manifest.content, [(TAG.registry, TAG.repository)], committed_at=node.clock.now)
-
-    node.finish_pull(NEW_IMAGE)
-    assert node.confirmation_age_s() == 10 + 90
-
-
-def _request_many_other_tags(node: ResolvingNode) -> None:
-    """Request more tags than the 1,024 that the mirror remembers. Any pod can do so, and must displace no real pull."""
-    queries = [Query(Kind.MANIFEST, parse_image_name(f"{NAME}{number}"), begins_pull=True) for number in range(1100)]
-    gevent.joinall([gevent.spawn(node.pulls.record_request, query) for query in queries])
-
-
-@pytest.mark.parametrize("requested_image", [OLD_IMAGE, None], ids=["waits for layers", "waits for the manifest"])
-def test_later_attempts_do_not_make_the_image_of_a_slow_pull_look_recent(
-    node: ResolvingNode, requested_image: TestImage | None
-) -> None:
-    """The tag may have moved since the slow pull began, and the later attempt may have a wrong password.
-
-    So the later attempt does not prove that the registry still names this image.
-    """
-    # A slow pull runs for 100 s.
-    node.store.locked = {OLD_IMAGE.digest}
-    node.begin_slow_pull(TAG, requested_image, run_for_s=10)
-    _request_many_other_tags(node)
-    node.pass_time(90)
-
-    # A second attempt begins. The image that is stored a second later may be the result of either.
-    node.begin_attempt()
-    node.request_manifest(OLD_IMAGE)
-    node.clock.now += 1
-    node.finish_pull(OLD_IMAGE)
-    assert node.confirmation_age_s() == 10 + 90 + 1
-
-    # When the slow pull is over, the next attempt confirms the tag anew.
-    node.end_all_leases()
-    node.pass_time(1)
-    node.begin_attempt()
-    node.finish_pull(OLD_IMAGE)
-    assert node.confirmation_age_s() == 0
-
-
-@pytest.mark.parametrize(
-    ("slow_tag", "slow_image"),
-    [
-        pytest.param(TAG, OLD_IMAGE, id="of the old image"),
-        pytest.param(TAG, None, id="that hangs"),
-        pytest.param(UNHELD_TAG, NEW_IMAGE, id="of the new image under another tag"),
-    ],
-)
-def test_an_earlier_slow_pull_does_not_make_a_new_image_look_old(
-    node: ResolvingNode, slow_tag: Key, slow_image: TestImage | None
-) -> None:
-    node.begin_slow_pull(slow_tag, slow_image, run_for_s=10)
-    node.pass_time(90)
-
-    # A second pull gets the new image within 3 s, while the slow pull still runs.
-    node.begin_attempt(is_lasting=True)
-    node.request_manifest(NEW_IMAGE)
-    node.store.locked = {NEW_IMAGE.digest}
-    node.pass_time(3)
-
-    node.finish_pull(NEW_IMAGE)
-    assert node.confirmation_age_s() == 3

@@ -87,6 +87,7 @@ def test_a_part_of_another_image_is_missing(make_node: MakeNode) -> None:
 
 
 # -- imported images --
+# An archive usually names its image in an annotation. No pull leaves that, so it *marks* an import.
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,9 @@ secret may still get the current image.
 `node.attempt_pull()` plays one attempt that gets no digest from the registry. It returns "stale" if the cluster steps
 in, or else "registry". The mirror learns the registry's error from a *check*, a request of its own, which gets
 `node.upstream.result`. The node has `OLD_IMAGE` under `TAG`.
+
+`node.begin_attempt()` plays only an attempt's first request, after which the registry may give a digest. An attempt
+ends as soon as the test lets time pass, unless it `is_lasting`. A `Pod` has a pull secret with the given password.
 """
 
 from collections.abc import Callable
