@@ -15,8 +15,10 @@ Start with `scenario.py`, which describes what goes into a run and what comes ou
 
 - `kernel.py`: the clock, the event loop and processes
 - `network.py`: sockets and links
-- `containerd.py`: containerd's pulls, with its HTTP client (`client.py`), its hosts.toml files (`hosts.py`), its
-  running downloads (`ingest.py`) and its gRPC API (`containerd_api.py`)
+- `containerd.py`: containerd's pulls, with its HTTP client (`client.py`), its hosts.toml files (`hosts.py`) and its
+  downloads (`downloader.py`, `ingest.py`)
+- `store.py` and `disk.py`: what containerd has stored, and how long the writing and unpacking take
+- `containerd_api.py`: containerd's gRPC API, with the registry checks that the mirror starts through it (`checks.py`)
 - `registry.py`: the registry and its images
 - `membership.py`: the gossip by which mirrors find each other, since the real one needs a thread
 

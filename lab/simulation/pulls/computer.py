@@ -44,7 +44,7 @@ from lab.simulation.pulls.scenario import (
     PullResult,
     Secret,
 )
-from lab.simulation.pulls.slots import Slots
+from lab.simulation.pulls.slots import FairLock
 
 if TYPE_CHECKING:
     from lab.simulation.pulls.world import World
@@ -96,7 +96,7 @@ class Computer:
         self._may_pull = Event()
         self._may_pull.set()
         #: A host has one fault at a time.
-        self.fault_lock = Slots()
+        self.fault_lock = FairLock()
         self._start_mirror()
         if host.max_speed_loss:
             self._waver(host.max_speed_loss, Random(world.rng.random()))
@@ -155,7 +155,7 @@ class Computer:
         except PullFailed as error:
             self._world.note(self.name, f"the pull of {result.pull.image} has failed: {error}")
             result.failures.append(str(error))
-            self.containerd.process.call_later(_GARBAGE_DELAY_S, self.containerd.collect_garbage)
+            self.containerd.process.call_later(_GARBAGE_DELAY_S, self.containerd.store.collect_garbage)
             gevent.sleep(BACK_OFF_S)
             return False
         return True
@@ -168,7 +168,7 @@ class Computer:
             except PullFailed as error:
                 self._world.note(self.name, f"tries the next secret for {result.pull.image}: {error}")
                 result.attempts[-1].ending = Ending.NEXT_SECRET
-                self.containerd.process.call_later(_GARBAGE_DELAY_S, self.containerd.collect_garbage)
+                self.containerd.process.call_later(_GARBAGE_DELAY_S, self.containerd.store.collect_garbage)
         return self._pull_once(result, result.pull.secret)
 
     def _pull_once(self, result: PullResult, secret: Secret) -> None:
@@ -283,7 +283,7 @@ class Computer:
 
     @contextmanager
     def _layers_deleted(self) -> Iterator[None]:
-        self.containerd.delete_layers()
+        self.containerd.store.delete_layers()
         yield
 
     @contextmanager
@@ -306,9 +306,9 @@ class Computer:
 
     @contextmanager
     def _receiving_wrong_bytes(self, sources: set[tuple[str, int]]) -> Iterator[None]:
-        self.containerd.damaged_sources = sources
+        self.containerd.downloader.damaged_sources = sources
         yield
-        self.containerd.damaged_sources = set()
+        self.containerd.downloader.damaged_sources = set()
 
     @contextmanager
     def _link_slowed(self, factor: int) -> Iterator[None]:
@@ -331,7 +331,7 @@ class Computer:
         process = self.containerd.process
         process.call_later(0.0, self._may_pull.clear)
         process.call_later(0.0, lambda: gevent.killall(self._attempt_greenlets[:], block=False))
-        process.call_later(_GARBAGE_DELAY_S, self.containerd.collect_garbage)
+        process.call_later(_GARBAGE_DELAY_S, self.containerd.store.collect_garbage)
         yield
         process.call_later(0.0, self._may_pull.set)
 

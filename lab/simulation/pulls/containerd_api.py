@@ -24,10 +24,11 @@ from google.protobuf.wrappers_pb2 import StringValue
 
 from app.content.containerd import containerd_pb2 as pb
 from lab.simulation.pulls import registry
-from lab.simulation.pulls.containerd import Containerd, Lease, timestamp_now
+from lab.simulation.pulls.containerd import Containerd
 from lab.simulation.pulls.ingest import NAMESPACE
 from lab.simulation.pulls.kernel import LOOP
 from lab.simulation.pulls.scenario import Secret
+from lab.simulation.pulls.store import Lease, ModelStore, timestamp_now
 
 
 class _RpcError(grpc.RpcError):
@@ -74,12 +75,12 @@ class Channel:
         """Get the check's secret. Return a function that runs the check, and returns its error."""
         if isinstance(request, pb.CriPullRequest):
             secret = _secret_of(request.auth.username, request.auth.password)
-            return partial(self.containerd.check_by_pull, request.image.value, secret)
+            return partial(self.containerd.checks.check_by_pull, request.image.value, secret)
 
         source = pb.OCIRegistry.FromString(request.source.value)
         stream = source.resolver.auth_stream
         secret = self._streams[stream].ask() if stream else Secret.NONE
-        return partial(self.containerd.check_by_transfer, source.reference, source.resolver.host_dir, secret)
+        return partial(self.containerd.checks.check_by_transfer, source.reference, source.resolver.host_dir, secret)
 
     def _start_check(
         self, request: pb.CriPullRequest | pb.TransferRequest, timeout: float, **_: object
@@ -119,47 +120,48 @@ class Channel:
         Some types look wrong, because Rykte's short protobuf file reuses a message wherever the bytes are the same. A
         request with only a name is a `StringValue`, and the response with one image is a list of one.
         """
-        containerd = self.containerd
+        host = self.containerd.host
+        store = self.containerd.store
         match method:
             case "Version/Version":
-                return StringValue(value=containerd.host.containerd)
+                return StringValue(value=host.containerd)
             case "Namespaces/List":
                 return pb.ListNamespacesResponse(namespaces=[StringValue(value=NAMESPACE)])
             case "Introspection/Plugins":
-                return pb.PluginsResponse(plugins=[{"id": containerd.host.snapshotter}])
+                return pb.PluginsResponse(plugins=[{"id": host.snapshotter}])
             case "ImageService/ImageFsInfo":
-                directory = f"/var/lib/containerd/io.containerd.snapshotter.v1.{containerd.host.snapshotter}"
+                directory = f"/var/lib/containerd/io.containerd.snapshotter.v1.{host.snapshotter}"
                 return pb.CriFilesystemsResponse(image_filesystems=[{"fs_id": {"value": directory}}])
 
             case "Images/List":
-                return pb.ListImagesResponse(images=containerd.images.values())
-            case "Images/Get" if request.value in containerd.images:
-                return pb.ListImagesResponse(images=[containerd.images[request.value]])
+                return pb.ListImagesResponse(images=store.images.values())
+            case "Images/Get" if request.value in store.images:
+                return pb.ListImagesResponse(images=[store.images[request.value]])
             case "Events/Subscribe":
-                return _ImageEvents(containerd)
+                return _ImageEvents(store)
 
             case "Leases/Create":
-                containerd.leases[request.id] = Lease(timestamp_now())
+                store.leases[request.id] = Lease(timestamp_now())
                 return None
-            case "Leases/Delete" if request.id in containerd.leases:
-                del containerd.leases[request.id]
+            case "Leases/Delete" if request.id in store.leases:
+                del store.leases[request.id]
                 return None
             case "Leases/List":
-                leases = [{"id": name, "created_at": lease.created_at} for name, lease in containerd.leases.items()]
+                leases = [{"id": name, "created_at": lease.created_at} for name, lease in store.leases.items()]
                 return pb.ListLeasesResponse(leases=leases)
-            case "Leases/ListResources" if request.value in containerd.leases:
-                resources = containerd.leases[request.value].resources
+            case "Leases/ListResources" if request.value in store.leases:
+                resources = store.leases[request.value].resources
                 return pb.ListResourcesResponse(resources=[{"value": resource} for resource in resources])
 
             case "Content/List":
-                return [pb.ListContentResponse(info=containerd.contents.values())]
+                return [pb.ListContentResponse(info=store.contents.values())]
             case "Content/ListStatuses":
                 pattern = re.fullmatch('ref~="(.*)"', request.filters[0])[1]
-                refs = [ref for ref in containerd.ingests if re.search(pattern, ref)]
+                refs = [ref for ref in store.ingests if re.search(pattern, ref)]
                 return pb.ListStatusesResponse(statuses=[{"ref": ref} for ref in refs])
-            case "Content/Info" if request.value in containerd.contents:
-                return pb.ListContentResponse(info=[containerd.contents[request.value]])
-            case "Content/Update" if request.info.digest in containerd.contents:
+            case "Content/Info" if request.value in store.contents:
+                return pb.ListContentResponse(info=[store.contents[request.value]])
+            case "Content/Update" if request.info.digest in store.contents:
                 self._update_labels(request)
                 return None
 
@@ -172,12 +174,12 @@ class Channel:
 
     def _update_labels(self, request: Any) -> None:
         """Replace those labels of a blob that the request's mask names, and keep the others."""
-        old = self.containerd.contents[request.info.digest]
+        old = self.containerd.store.contents[request.info.digest]
         kept = [label for label in old.labels if f"labels.{label.key}" not in request.update_mask.paths]
 
         new = pb.Info(digest=old.digest, size=old.size, created_at=old.created_at)
         new.labels.extend([*kept, *request.info.labels])
-        self.containerd.contents[old.digest] = new
+        self.containerd.store.contents[old.digest] = new
 
 
 def _secret_of(user: str, password: str) -> Secret:
@@ -215,10 +217,10 @@ class _AuthStream:
 class _ImageEvents:
     """The stream that tells the mirror the name of each image that containerd has stored or removed."""
 
-    def __init__(self, containerd: Containerd) -> None:
+    def __init__(self, store: ModelStore) -> None:
         self._names: Queue[str] = Queue()
         process = LOOP.process
-        containerd.subscribers.append(lambda name: process.call_later(0.0, self._names.put, name))
+        store.subscribers.append(lambda name: process.call_later(0.0, self._names.put, name))
 
     def __iter__(self) -> Iterator[pb.Envelope]:
         for name in self._names:

@@ -8,7 +8,7 @@ from gevent.event import Event
 class Slots:
     """Lets `count` greenlets into its `with` block at once. The others wait strictly in order, as they do in Go."""
 
-    def __init__(self, count: int = 1) -> None:
+    def __init__(self, count: int) -> None:
         self._count = count
         self._waiting: deque[Event] = deque()
         self._free = count
@@ -41,3 +41,10 @@ class Slots:
             self._waiting.popleft().set()
         else:
             self._free += 1
+
+
+class FairLock(Slots):
+    """Lets one greenlet at a time into its `with` block, in the order of their arrival."""
+
+    def __init__(self) -> None:
+        super().__init__(count=1)
