@@ -1,16 +1,12 @@
-"""Simulated rollouts in fleets that are divided into cells.
+"""Simulated rollouts in fleets that are divided into cells. `make bench NAME=fleet` runs larger ones.
 
-Each node runs a *mirror*, from which its containerd pulls. One node, the *root*, downloads a new image from the
-registry, unless a *holder* has it already. For each blob, one mirror, its *coordinator*, tells all others from whom to
-copy. But if 5,000 nodes asked one mirror at once, they would wait so long that they take it for dead. So a large
-cluster is divided into *cells*, each with coordinators of its own. Only one node of a cell, its *gate*, fetches the
-blob from outside. Most tests shrink the cells with `nodes_per_cell`.
+One node, the *root*, downloads a new image from the registry, and the others copy it from each other. For each blob,
+one node's Rykte process (*mirror*) is the *coordinator*, which tells the others from whom to copy. But if 5,000 nodes
+asked one mirror at once, they would wait so long that they take it for dead. So a large cluster is divided into
+*cells*, each with coordinators of its own. Only one node of a cell, its *gate*, fetches the blob from outside.
 
-A `Fleet` describes the nodes and the image, with speeds in bytes per second; `uplink` is the registry's.
-`first_to_start` lists the nodes that begin first, and with `has_holder`, node 0 has the image already. In the resulting
-`Rollout`, `copies` says how often the registry has sent the image, and `zone_crossings` how often it has passed between
-zones. `last_s` is the longest pull, `last_fast_s` the longest on a node with full speed and no fault, and
-`single_download_s` the time of a single download, for comparison. `make bench NAME=fleet` runs larger cases.
+A `Fleet` describes the nodes and the image. Its speeds are in bytes per second, and `uplink` is the registry's. With
+`has_holder`, node 0 has the image already.
 """
 
 from dataclasses import replace
@@ -22,7 +18,7 @@ from lab.simulation.pulls import Run
 from lab.simulation.pulls.fleet import Fleet, Rollout
 from lab.simulation.pulls.scenario import MB, Fault, Host, Image, Mishap, Pull, Scenario
 
-#: Four cells. Host 0 is the root, and host 1 the gate of its cell. One download takes 6 s.
+#: Four tiny cells. Host 0 begins first and is the root, and host 1 is the gate of its cell. One download takes 6 s.
 _FLEET = Fleet(
     nodes=16,
     nodes_per_cell=4,
@@ -32,6 +28,12 @@ _FLEET = Fleet(
     uplink=25 * MB,
     first_to_start=[0, 1],
 )
+
+# Limits for `copies`, which says how often the registry has sent the image.
+#: One copy, with 1 % of room for manifests and configs.
+_ONE_COPY = 1.01
+#: Only manifests and configs.
+_NO_COPY = 0.01
 
 
 def measure_rollout(run: Run, fleet: Fleet) -> Rollout:
@@ -44,14 +46,14 @@ def measure_rollout(run: Run, fleet: Fleet) -> Rollout:
 
 @pytest.mark.parametrize("by_tag", [True, False], ids=["by tag", "by digest"])
 def test_thousands_of_nodes_take_one_copy_without_false_alarms(run: Run, by_tag: bool) -> None:
-    """5,000 nodes take one copy from the registry, and none of them takes a busy mirror for dead."""
     # Each of the 50 simulated hosts causes the load of 100 nodes.
     fleet = Fleet(nodes=5000, stand_ins=50, layers_mb=[8, 4], by_tag=by_tag)
 
     outcome = run(fleet.scenario())
 
     (rollout,) = fleet.measured(outcome)
-    assert rollout.copies < 1.01
+    assert rollout.copies < _ONE_COPY
+    # No node may take a busy mirror for dead.
     false_alarms = [line for line in outcome.log if "peer failed" in line or "coordinator does not respond" in line]
     assert not false_alarms
 
@@ -66,7 +68,7 @@ def test_without_cells_thousands_of_nodes_overwhelm_the_coordinator(run: Run) ->
 
 
 @pytest.mark.parametrize(
-    ("has_holder", "max_copies"), [pytest.param(False, 1.01, id="new"), pytest.param(True, 0.01, id="held")]
+    ("has_holder", "max_copies"), [pytest.param(False, _ONE_COPY, id="new"), pytest.param(True, _NO_COPY, id="held")]
 )
 def test_a_layer_enters_a_zone_with_two_cells_only_once(run: Run, has_holder: bool, max_copies: float) -> None:
     fleet = replace(_FLEET, nodes=18, zones=3, layers_mb=[50, 30, 20], first_to_start=(), has_holder=has_holder)
@@ -86,7 +88,7 @@ def test_hosts_that_are_alone_in_their_cells_share_one_download(run: Run) -> Non
 
     (rollout,) = fleet.measured(run(only_five_pods))
 
-    assert rollout.copies < 1.01
+    assert rollout.copies < _ONE_COPY
 
 
 # -- no cell waits for a gate or root that has failed or is waiting itself --
@@ -97,25 +99,17 @@ def test_another_host_takes_over_from_a_vanished_gate(run: Run) -> None:
 
     rollout = measure_rollout(run, replace(_FLEET, faults=[gate_loses_power]))
 
-    assert rollout.copies < 1.01
-    assert rollout.last_fast_s < 2.5 * rollout.single_download_s  # 15 s, while the gate is away for 20 s
+    assert rollout.copies < _ONE_COPY
+    # `last_fast_s` is the longest pull of the hosts without a fault. They get 15 s, while the gate is away for 20 s.
+    assert rollout.last_fast_s < 2.5 * rollout.single_download_s
 
 
 @pytest.mark.parametrize("has_holder", [False, True], ids=["new", "held"])
 def test_the_slow_gate_of_a_cell_resigns(run: Run, has_holder: bool) -> None:
     """The gate of a cell has a tenth of the speed. It resigns, so that its cell need not wait or go to the registry."""
     slow_gate = 4
-    fleet = Fleet(
-        nodes=16,
-        nodes_per_cell=4,
-        layers_mb=[150],
-        send_speed=50 * MB,
-        receive_speed=50 * MB,
-        uplink=25 * MB,
-        first_to_start=[0, 1, 2, 3, slow_gate],
-        has_holder=has_holder,
-        faults=[Fault(Mishap.SLOW_LINK, at_s=0, for_s=60, host=slow_gate)],
-    )
+    slow_link = Fault(Mishap.SLOW_LINK, at_s=0, for_s=60, host=slow_gate)
+    fleet = replace(_FLEET, first_to_start=[0, 1, 2, 3, slow_gate], has_holder=has_holder, faults=[slow_link])
 
     rollout = measure_rollout(run, fleet)
 
@@ -145,7 +139,7 @@ def test_the_root_skips_its_cell(run: Run) -> None:
 
     outcome = run(scenario)
 
-    assert outcome.copies < 1.01
+    assert outcome.copies < _ONE_COPY
     # The root's link needs 1.3 s for the whole image. Measured: 1.6 s, and 3.1 s without the rule.
     slowest_pull_s = max(outcome.seconds)
     assert slowest_pull_s < 2.3
