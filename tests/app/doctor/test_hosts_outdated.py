@@ -30,7 +30,7 @@ def node(node: FakeNode) -> FakeNode:
 
 
 def _write_default_created_by_rykte(node: FakeNode, *, settings: str = "") -> None:
-    """Write `_default/hosts.toml` as the command creates it, with these settings above its hosts."""
+    """Write a `_default/hosts.toml` that is marked as created by the command, with these settings above its hosts."""
     node.write_hosts_with_last_entry("_default", CREATED_BY_RYKTE + settings + MIRROR_TABLE)
 
 

@@ -3,9 +3,9 @@
 In a rollout, other nodes wait for a download as long as this node reports it, which is as long as it is in
 `node.reporter.downloads`. They also wait for the layers that this node *promises* to download later.
 
-containerd runs three downloads at once, so a silent download may only be waiting for its turn. It is given up only if
-the whole node receives nothing: for `NODE_STALL_TIMEOUT_S` (15 s) if the blob is large or a known layer, and otherwise
-for `METADATA_STALL_TIMEOUT_S` (5 s).
+containerd runs three downloads at once, so a silent download may only be waiting for its turn. It is given up if the
+whole node receives nothing: for `NODE_STALL_TIMEOUT_S` (15 s) if the blob is large or a known layer, and otherwise for
+`METADATA_STALL_TIMEOUT_S` (5 s). One that has already got bytes also ends after 60 s of its own silence.
 
 The test plays containerd with real files and a fake clock. `node.file` is an empty download of `CONTENT`, and
 `create_file` adds another. `begin_pull` shows the node an image's layers, `request` shows it containerd's request for a
