@@ -7,7 +7,7 @@ A *holder* has the image already. If no node has it, the *root* downloads it fro
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
-from bench.fleet.cases import heading_rows
+from bench.fleet.tables import heading_rows
 from lab.simulation.pulls.cloud import (
     GBIT,
     NVME_HOST,
@@ -30,7 +30,7 @@ class CloudCase:
 
 
 _SENDS_SLOWLY = replace(USUAL_HOST, link=GBIT, receive_speed=10 * GBIT)
-CLOUDS = {
+CLOUD_CASES = {
     "web-3": CloudCase("100 MB", CloudRollout([USUAL_HOST] * 3, WEB_APP_LAYERS_MB)),
     "web-20": CloudCase("100 MB", CloudRollout([USUAL_HOST] * 20, WEB_APP_LAYERS_MB)),
     "web-100": CloudCase("100 MB", CloudRollout([USUAL_HOST] * 100, WEB_APP_LAYERS_MB)),
@@ -66,7 +66,7 @@ def cloud_rows(results: CloudResults) -> Iterator[list[str]]:
     yield from heading_rows(
         "Rollout", "Nodes", "Copies", "Median node, s", "Last node, s", "Last node without Rykte, s"
     )
-    for name, case in CLOUDS.items():
+    for name, case in CLOUD_CASES.items():
         if name in results:
             with_mirrors = results[name]["with"]
             without_mirrors = results[name]["without"]

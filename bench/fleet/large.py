@@ -1,7 +1,7 @@
 """The fleets of thousands of nodes, and the table of their results.
 
-It takes too long to simulate so many whole nodes. So most cases simulate only a few hosts, the *stand-ins*, which
-together stand for all nodes.
+It takes too long to simulate each of so many nodes. So most cases simulate only a few hosts, the *stand-ins*, which
+together stand for all nodes. A case without stand-ins has *whole nodes*: one simulated host for each.
 
 When all nodes pull a new image, one of them, the *root*, downloads it from the registry, and the nodes pass it on to
 each other. A cluster with more than 512 nodes is divided into *cells* for that. A *gate* is the node that brings a
@@ -11,7 +11,7 @@ layer into its zone or cell. So a lost root or gate hurts most.
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
-from bench.fleet.cases import Runs, format_range, heading_rows
+from bench.fleet.tables import Runs, format_range, heading_rows
 from lab.simulation.pulls.fleet import Fleet
 from lab.simulation.pulls.scenario import MB, Fault, Mishap
 
@@ -35,7 +35,7 @@ _GATES = range(1, 5)
 _EVERY_TENTH_HOST = range(10, _STAND_INS, 10)
 _REBOOTS = [Fault(Mishap.REBOOT, at_s=2, for_s=30, host=host) for host in (*_GATES, *_EVERY_TENTH_HOST)]
 
-LARGE = {
+LARGE_CASES = {
     "at-once": LargeCase("All begin within 1 s", _ALL_BEGIN_AT_ONCE, seeds=5),
     "100-a-second": LargeCase(
         "100 begin each second, and the registry sends 40 Mbit/s",
@@ -67,7 +67,7 @@ def large_rows(results: Mapping[str, Runs]) -> Iterator[list[str]]:
     yield from heading_rows(
         "Rollout", "Nodes", "Stand-ins", "Seeds", "Copies", "Copies across zones", "Longest pull, s", "One node, s"
     )
-    for name, case in LARGE.items():
+    for name, case in LARGE_CASES.items():
         runs = results.get(name)
         if runs:
             yield [

@@ -8,10 +8,10 @@ In the larger fleets only a few hosts are simulated, the *stand-ins*, which toge
 
 from collections.abc import Iterator, Mapping
 
-from bench.fleet.cases import Runs, format_range, heading_rows
+from bench.fleet.tables import Runs, format_range, heading_rows
 from lab.simulation.pulls.moved_tag import MovedTag
 
-OUTAGES = {
+OUTAGE_CASES = {
     "moved-tag": MovedTag(nodes=300),
     "moved-tag-1500": MovedTag(nodes=1500, new_holders=2, stand_ins=48),
     "moved-tag-5000": MovedTag(nodes=5000, new_holders=1, stand_ins=96),
@@ -23,14 +23,14 @@ def outage_rows(results: Mapping[str, Runs]) -> Iterator[list[str]]:
     yield from heading_rows(
         "Old holders", "New holders", "Stand-ins", "New image at the first attempt", "Old image", "Longest pull, s"
     )
-    for name, fleet in OUTAGES.items():
+    for name, case in OUTAGE_CASES.items():
         runs = results.get(name)
         if runs:
             yield [
-                f"{fleet.nodes:,}",
-                str(fleet.new_holders),
-                str(fleet.stand_ins or ""),
-                f"{format_range(runs, 'new', digits=0)} of {fleet.hosts}",
+                f"{case.nodes:,}",
+                str(case.new_holders),
+                str(case.stand_ins or ""),
+                f"{format_range(runs, 'new', digits=0)} of {case.hosts}",
                 format_range(runs, "old", digits=0),
                 format_range(runs, "last_s", digits=1),
             ]

@@ -1,4 +1,4 @@
-"""Draws the results of `cases.py` against the number of nodes: the copies from the registry, and the time."""
+"""Draws the results of `sizes.py` against the number of nodes: the copies from the registry, and the time."""
 
 from pathlib import Path
 
@@ -6,7 +6,7 @@ import matplotlib
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from bench.fleet.cases import CASES, Results, runs_by_size
+from bench.fleet.sizes import SIZED_CASES, Results, runs_by_size
 from bench.peers.plots import STYLE
 
 #: One colour and one marker for each case.
@@ -21,10 +21,10 @@ def draw(results: Results, path: Path) -> None:
         figure = Figure(figsize=(9, 4.4), layout="constrained")
         copies_panel, time_panel = figure.subplots(1, 2)
 
-        for name, colour, marker in zip(CASES, _COLOURS, _MARKERS, strict=True):
+        for name, colour, marker in zip(SIZED_CASES, _COLOURS, _MARKERS, strict=True):
             sizes, most_copies, longest_times = _worst_figures(results, name)
             line_style = {"color": colour, "marker": marker, "fillstyle": "none"}
-            copies_panel.plot(sizes, most_copies, label=CASES[name].title, **line_style)
+            copies_panel.plot(sizes, most_copies, label=SIZED_CASES[name].title, **line_style)
             time_panel.plot(sizes, longest_times, **line_style)
 
         all_sizes = sorted({int(nodes) for saved in results.values() for nodes in saved})

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 
-from bench.fleet.cases import CASES
+from bench.fleet.sizes import SIZED_CASES
 from bench.herd.cases import Case
 from bench.herd.measurement import measure_pulls
 from lab.nodes.containerd import RELEASES
@@ -27,7 +27,7 @@ _BYTES_PER_MBIT = 125_000
 
 def _run_real_rollouts(fleet: Fleet, rounds: int) -> None:
     def evenly_spread_start_s(node: int, _image: int) -> float:
-        """No node starts at 0 s. `Result.late_s`, the longest pull that starts later, then covers all pulls."""
+        """Let no node start at 0 s, because `Result.longest_late_pull_s` leaves out such pulls."""
         return fleet.spread_s * (node + 1) / fleet.nodes
 
     case = Case(
@@ -46,8 +46,10 @@ def _run_real_rollouts(fleet: Fleet, rounds: int) -> None:
             result = measure_pulls(lab, replace(case, start_s=evenly_spread_start_s))
             crossed = (_cross_zone_bytes(lab) - crossed_before) / fleet.image_bytes
 
-            _print_rollout("real", fleet, copies=result.copies, crossed=crossed, last_s=result.late_s)
-            print(f"  idle {result.idle_share:.0%}, {result.failures} failed", flush=True)
+            _print_rollout(
+                "real", fleet, copies=result.registry_copies, crossed=crossed, last_s=result.longest_late_pull_s
+            )
+            print(f"  idle {result.cpu_idle_share:.0%}, {result.failures} failed", flush=True)
 
 
 def _start_mirrors_in_zones(lab: Lab, zones: int) -> None:
@@ -82,7 +84,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
 
-    fleets = [replace(CASES["slow"].fleet, nodes=options.nodes, zones=zones) for zones in (1, 3)]
+    fleets = [replace(SIZED_CASES["slow"].fleet, nodes=options.nodes, zones=zones) for zones in (1, 3)]
     for fleet in fleets:
         _run_real_rollouts(fleet, options.rounds)
     with closing(Simulator()) as simulator:

@@ -72,25 +72,7 @@ def _run_case(name: str, case: Case, releases: Sequence[Release], *, rounds: int
         lab.repair_and_start()
         lab.bypass_mirrors()
         runner = _CaseRunner(lab, name, rounds)
-
-        # The rows without mirrors come first.
-        alone = Case(
-            nodes=1,
-            images=case.images,
-            base_layers_mb=case.base_layers_mb,
-            registry_mbit=case.registry_mbit,
-            node_mbit=case.node_mbit,
-            queue_ms=case.queue_ms,
-        )
-        if repr(alone) not in _cases_measured_alone:
-            _cases_measured_alone.add(repr(alone))
-            runner.measure_and_print("alone", alone)
-        if "without" in optional_rows:
-            runner.measure_and_print("without", case)
-        if "ideal" in optional_rows:
-            runner.measure_and_print(
-                "ideal", replace(case, registry_mbit=0, node_mbit=case.node_mbit or case.registry_mbit)
-            )
+        _measure_rows_without_mirrors(runner, case, optional_rows)
 
         _stop_and_configure_mirrors(lab, case)
         runner.measure_and_print("herd", case, with_mirrors=True, max_copies=max_copies)
@@ -101,10 +83,34 @@ def _run_case(name: str, case: Case, releases: Sequence[Release], *, rounds: int
     return runner.failures
 
 
+def _measure_rows_without_mirrors(runner: "_CaseRunner", case: Case, optional_rows: Sequence[str]) -> None:
+    # A single node with the same images and links, but without the case's faults and earlier content.
+    alone = Case(
+        nodes=1,
+        images=case.images,
+        base_layers_mb=case.base_layers_mb,
+        registry_mbit=case.registry_mbit,
+        node_mbit=case.node_mbit,
+        queue_ms=case.queue_ms,
+    )
+    if repr(alone) not in _cases_measured_alone:
+        _cases_measured_alone.add(repr(alone))
+        runner.measure_and_print("alone", alone)
+
+    if "without" in optional_rows:
+        runner.measure_and_print("without", case)
+
+    if "ideal" in optional_rows:
+        # The registry has no limit (0). A node without a limit of its own gets the one that the registry had.
+        with_own_uplinks = replace(case, registry_mbit=0, node_mbit=case.node_mbit or case.registry_mbit)
+        runner.measure_and_print("ideal", with_own_uplinks)
+
+
 def _stop_and_configure_mirrors(lab: Lab, case: Case, *more_options: str) -> None:
     for node in lab.nodes.values():
         node.rykte.stop()
         node.rykte.options = (*case.mirror_options, *more_options)
+        # A cluster this small is only divided into cells if this script lowers the size of a cell.
         node.rykte.launcher = (str(PYTHON), "-P", tiny_cells.__file__) if case.has_cells else ()
 
 
@@ -125,7 +131,7 @@ class _CaseRunner:
             result = self._measure_round(case, with_mirrors=with_mirrors)
 
             failures = result.failures
-            if result.copies > max_copies:
+            if result.registry_copies > max_copies:
                 failures += 1
             self.failures += failures
 
@@ -133,14 +139,15 @@ class _CaseRunner:
             print(f"{self._case_name:20} {row_name:8} {_format_figures(result)}{remark}", flush=True)
 
     def _measure_round(self, case: Case, *, with_mirrors: bool) -> Result:
-        # The mirrors replace only one slow root in a minute, so each round of such a case needs new mirrors.
+        # In the cases with an earlier pull, the node that downloads for all others is slow. The mirrors replace only
+        # one such node in a minute, so each round needs new mirrors.
         if case.has_earlier_pull:
             for node in self._lab.nodes.values():
                 node.rykte.stop()
 
         if with_mirrors:
             self._lab.start_mirrors()
-            if case.has_earlier_pull:
+            if case.has_earlier_pull:  # from which the mirrors learn the registry's usual speed
                 measure_pulls(self._lab, Case(nodes=1, images=case.images, registry_mbit=case.registry_mbit))
 
         return measure_pulls(self._lab, case)
@@ -148,8 +155,9 @@ class _CaseRunner:
 
 def _format_figures(result: Result) -> str:
     return (
-        f"{result.copies:6.2f}{result.on_disk_s:9.2f} {result.done_s:8.2f} {result.late_s:7.2f} {result.still_s:6.1f} "
-        f"{result.mirrors_cpu_s:13.2f} {result.containerds_cpu_s:17.2f} {result.idle_share:5.0%}"
+        f"{result.registry_copies:6.2f}{result.on_disk_s:9.2f} {result.done_s:8.2f} "
+        f"{result.longest_late_pull_s:7.2f} {result.longest_standstill_s:6.1f} "
+        f"{result.mirrors_cpu_s:13.2f} {result.containerds_cpu_s:17.2f} {result.cpu_idle_share:5.0%}"
     )
 
 

@@ -4,7 +4,8 @@ A *herd* is a group of nodes that pull the same new image at the same time, and 
 By default, a case passes if the registry sends at most 1.1 *copies* of its images, and all measured pulls succeed.
 
 The *root* is the node that downloads an image from the registry for all others, and its *children* get the image from
-it. A large cluster is divided into *cells*, and a *gate* is the node that brings a layer into its cell.
+it. A large cluster is divided into *cells*, and a *gate* is the node that brings a layer into its cell. A fault
+hits the root, or with cells a gate. That node is its *victim*.
 """
 
 import time
@@ -48,9 +49,9 @@ class FaultTargets:
     """What a fault can break."""
 
     #: The root of the first image, or a gate if the case has cells.
-    root: Node
-    #: The root's running pulls, by the image's name. If a fault replaces a pull, the new pull is measured.
-    root_pulls: MutableMapping[str, Call]
+    victim: Node
+    #: Its running pulls, by the image's name. If a fault replaces a pull, the new pull is measured.
+    victim_pulls: MutableMapping[str, Call]
     idle_node: Node
 
 
@@ -98,8 +99,8 @@ class Case:
     fault: Callable[[FaultTargets], None] | None = None
     #: The pulls of the slow node are not measured.
     slow_link: SlowLink | None = None
-    #: Whether the pulls of the root are not measured, usually because they can't succeed. Without a `fault`, this
-    #: means the first node.
+    #: Whether the pulls of the root are not measured, usually because they can't succeed. With a `fault`, this means
+    #: its victim, and otherwise the first node.
     ignores_root: bool = False
 
     #: The case fails if the column `uplink` of its row `herd` is higher.
@@ -121,33 +122,33 @@ class Case:
 # Faults, for `Case.fault`.
 
 
-def _cancel_root_pulls(targets: FaultTargets) -> None:
-    for pull in targets.root_pulls.values():
+def _cancel_victims_pulls(targets: FaultTargets) -> None:
+    for pull in targets.victim_pulls.values():
         pull.cancel()
 
 
-def _cancel_and_repeat_root_pulls(targets: FaultTargets) -> None:
-    _cancel_root_pulls(targets)
+def _cancel_and_repeat_victims_pulls(targets: FaultTargets) -> None:
+    _cancel_victims_pulls(targets)
     time.sleep(1)
-    for image_name in targets.root_pulls:
-        targets.root_pulls[image_name] = targets.root.start_pull(image_name, PULL_TIMEOUT_S)
+    for image_name in targets.victim_pulls:
+        targets.victim_pulls[image_name] = targets.victim.start_pull(image_name, PULL_TIMEOUT_S)
 
 
-def _kill_root_containerd(targets: FaultTargets) -> None:
-    targets.root.containerd.process.kill()
+def _kill_victims_containerd(targets: FaultTargets) -> None:
+    targets.victim.containerd.process.kill()
 
 
-def _cut_root_link(targets: FaultTargets) -> None:
-    targets.root.namespace.cut()
+def _cut_victims_link(targets: FaultTargets) -> None:
+    targets.victim.namespace.cut()
 
 
-def _kill_root_mirror(targets: FaultTargets) -> None:
-    targets.root.rykte.kill()
+def _kill_victims_mirror(targets: FaultTargets) -> None:
+    targets.victim.rykte.kill()
 
 
-def _restart_root_mirror(targets: FaultTargets) -> None:
-    targets.root.rykte.kill()
-    targets.root.rykte.start()
+def _restart_victims_mirror(targets: FaultTargets) -> None:
+    targets.victim.rykte.kill()
+    targets.victim.rykte.start()
 
 
 def _kill_idle_mirror(targets: FaultTargets) -> None:
@@ -248,10 +249,10 @@ CASES = {
         ignores_root=True,
     ),
     # Faults in the middle of the download.
-    "cancelled": Case(nodes=4, images=[_USUAL_IMAGE], fault=_cancel_root_pulls, ignores_root=True),
-    "pulled-again": Case(nodes=4, images=[_USUAL_IMAGE], fault=_cancel_and_repeat_root_pulls),
-    "containerd-killed": Case(nodes=4, images=[_USUAL_IMAGE], fault=_kill_root_containerd, ignores_root=True),
-    "root-cut": Case(nodes=4, images=[_USUAL_IMAGE], fault=_cut_root_link, ignores_root=True),
+    "cancelled": Case(nodes=4, images=[_USUAL_IMAGE], fault=_cancel_victims_pulls, ignores_root=True),
+    "pulled-again": Case(nodes=4, images=[_USUAL_IMAGE], fault=_cancel_and_repeat_victims_pulls),
+    "containerd-killed": Case(nodes=4, images=[_USUAL_IMAGE], fault=_kill_victims_containerd, ignores_root=True),
+    "root-cut": Case(nodes=4, images=[_USUAL_IMAGE], fault=_cut_victims_link, ignores_root=True),
     "root-slow": Case(
         nodes=4,
         images=[_USUAL_IMAGE],
@@ -272,10 +273,10 @@ CASES = {
     "child-slows": Case(
         nodes=4, images=[[100] * 3], start_s=_first_node_becomes_root, slow_link=SlowLink(node=1, from_s=4)
     ),
-    "mirror-killed": Case(nodes=4, images=[_USUAL_IMAGE], fault=_kill_root_mirror, max_copies=2.05),
-    "mirror-restarted": Case(nodes=4, images=[_USUAL_IMAGE], fault=_restart_root_mirror, max_copies=1.3),
+    "mirror-killed": Case(nodes=4, images=[_USUAL_IMAGE], fault=_kill_victims_mirror, max_copies=2.05),
+    "mirror-restarted": Case(nodes=4, images=[_USUAL_IMAGE], fault=_restart_victims_mirror, max_copies=1.3),
     "coordinator-killed": Case(nodes=4, images=[_USUAL_IMAGE], fault=_kill_idle_mirror),
     # Cells.
     "cells": Case(nodes=8, images=[_USUAL_IMAGE], has_cells=True),
-    "gate-cut": Case(nodes=8, images=[[100] * 3], has_cells=True, fault=_cut_root_link, ignores_root=True),
+    "gate-cut": Case(nodes=8, images=[[100] * 3], has_cells=True, fault=_cut_victims_link, ignores_root=True),
 }

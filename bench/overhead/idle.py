@@ -69,14 +69,13 @@ def _measure_cpu(
         write_layout(node.layout, new_images)
     time.sleep(seconds / 2)
 
-    threads_s = {
-        thread: cpu_s - threads_before_s.get(thread, 0.0) for thread, cpu_s in _cpu_s_by_thread(worker).items()
-    }
+    threads_after_s = _cpu_s_by_thread(worker)
+    threads_s = {thread: cpu_s - threads_before_s.get(thread, 0.0) for thread, cpu_s in threads_after_s.items()}
     master_s = own_cpu_seconds(master) - master_before_s
 
     # The web hub is the main thread, which has the id of the process. The busiest other thread is that of the gossip.
     web_hub_s = threads_s.pop(worker)
-    gossip_s = 0.0 if agent else max(threads_s.values())
+    gossip_s = 0.0 if agent else max(threads_s.values())  # an agent gossips in its own process
     others_s = sum(threads_s.values()) - gossip_s + master_s
 
     parts_s = {"web hub": web_hub_s, "gossip": gossip_s, "others": others_s, "process": web_hub_s + gossip_s + others_s}
@@ -132,7 +131,7 @@ def _compare_alone_with_cluster(
     with _running_in_idle_cluster(node, size, engine) as (crowd, agent):
         packets_before = crowd.sent_packets
         messages_before = crowd.sent_messages
-        in_cluster = _measure_cpu(node, seconds, new_images, agent)
+        in_cluster = _measure_cpu(node, seconds, new_images=new_images, agent=agent)
         packets_per_s = (crowd.sent_packets - packets_before) / seconds
         messages_per_s = (crowd.sent_messages - messages_before) / seconds
 
@@ -166,7 +165,9 @@ def main() -> None:
 
         print(f"CPU seconds per minute, --engine {options.engine}:", flush=True)
         images_after_change = images | {"registry.example/bench/new:v1": build_image(layers=[b"new"])}
-        _compare_alone_with_cluster(node, images_after_change, options.size, options.engine, options.seconds)
+        _compare_alone_with_cluster(
+            node, images_after_change, size=options.size, engine=options.engine, seconds=options.seconds
+        )
 
 
 if __name__ == "__main__":

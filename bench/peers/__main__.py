@@ -8,28 +8,27 @@ results.json has one *record* for each case, with the figures of all runs. `tabl
 """
 
 import argparse
-import json
 import os
-import platform
-import re
 import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 from bench import peers
 from bench.idle_share import IdleMeter
 from bench.peers import dragonfly, plots, table
 from bench.peers.candidates import Cache, Candidate, NoMirror, Rykte, Spegel
-from bench.peers.cases import CASES, CaseImage, measure_candidate
+from bench.peers.cases import CASES
+from bench.peers.records import Results, describe_conditions, load_results, new_record, save_results
+from bench.peers.runner import measure_candidate
+from bench.peers.trial import CaseImage
 from lab.built_image import ROOT, build_image
 from lab.nodes.command import run
 from lab.nodes.containerd import RELEASES, Release
 from lab.nodes.image import Image
 
-_RESULTS = Path(__file__).with_name("results.json")
 _PAGE = ROOT / "docs/explanation/comparison.md"
+_DRAGONFLY_FILES = ", ".join(dragonfly.FILES)
 
 
 def main() -> None:
@@ -47,7 +46,7 @@ def main() -> None:
 
 
 def _write_table_and_plot() -> None:
-    results = json.loads(_RESULTS.read_text())
+    results = load_results()
     _PAGE.write_text(table.with_table(_PAGE.read_text(), results))
     plots.draw(results, ROOT / "docs/images")
     print(f"wrote {_PAGE.relative_to(ROOT)} and its plot")
@@ -57,15 +56,20 @@ def _parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench.peers", description=peers.__doc__)
     parser.add_argument("cases", nargs="*", metavar="CASE", help=f"default: all of {', '.join(CASES)}")
     parser.add_argument("--spegel", type=Path, metavar="PATH", help="Spegel 0.7 or 0.8; without it, none runs")
-    files = ", ".join(dragonfly.FILES)
-    parser.add_argument("--dragonfly", type=Path, metavar="PATH", help=f"a directory with Dragonfly's {files}")
+    parser.add_argument(
+        "--dragonfly", type=Path, metavar="PATH", help=f"a directory with Dragonfly's {_DRAGONFLY_FILES}"
+    )
     parser.add_argument("--only-rykte", action="store_true", help="the other candidates keep their saved results")
     parser.add_argument("--runs", type=int, default=3, help="how often each candidate runs each case (default: 3)")
     parser.add_argument("--scale", type=int, default=1, help="divide the sizes of the random layers by this number")
     parser.add_argument("--draw", action="store_true", help="only write the table and plot from the saved results")
     parser.add_argument("--no-save", dest="save", action="store_false", help="only print the results")
     options = parser.parse_args()
+    _exit_if_options_are_wrong(parser, options)
+    return options
 
+
+def _exit_if_options_are_wrong(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
     if unknown := set(options.cases) - CASES.keys():
         parser.error(f"there is no case {min(unknown)}; choose from {', '.join(CASES)}")
     if options.spegel and not (options.spegel.is_file() and os.access(options.spegel, os.X_OK)):
@@ -73,12 +77,12 @@ def _parse_options() -> argparse.Namespace:
     if options.dragonfly:
         for name in dragonfly.FILES:
             if not (options.dragonfly / name).is_file():
-                parser.error(f"{options.dragonfly} has no file {name}; set --dragonfly to a directory with {files}")
+                fix = f"set --dragonfly to a directory with {_DRAGONFLY_FILES}"
+                parser.error(f"{options.dragonfly} has no file {name}; {fix}")
     if options.only_rykte and (options.spegel or options.dragonfly):
         parser.error("--only-rykte runs no other candidate; leave out --spegel and --dragonfly")
     if min(options.runs, options.scale) < 1:
         parser.error("--runs and --scale must be at least 1")
-    return options
 
 
 def _measure_cases(options: argparse.Namespace, directory: Path) -> None:
@@ -89,35 +93,38 @@ def _measure_cases(options: argparse.Namespace, directory: Path) -> None:
     case_names = [name for name in CASES if name in (options.cases or CASES)]
     images = {name: _make_image(name, options.scale, directory) for name in case_names}
 
-    results = json.loads(_RESULTS.read_text())
+    # Empty the saved runs that will be repeated. With --only-rykte, a record keeps the runs and the conditions of the
+    # other candidates, and gets a second set of conditions for Rykte.
+    results = load_results()
     for name in case_names:
         suitable = [candidate for candidate in candidates if CASES[name].suits(candidate)]
-        conditions = _describe_conditions(containerd_version, suitable)
+        conditions = describe_conditions(containerd_version, suitable)
         if options.only_rykte:
             results[name]["rykte_alone"] = {"conditions": conditions, "busy": []}
         else:
-            results[name] = _new_record(name, images[name], conditions)
+            results[name] = new_record(name, images[name], conditions)
         for candidate in suitable:
             results[name]["runs"][candidate.name] = []
 
     began_at = time.monotonic()
     for run_number in range(options.runs):
         first = run_number % len(candidates)  # each run begins with another candidate
-        busy_share = _run_candidates(candidates[first:] + candidates[:first], images, release, results, began_at)
+        candidates_in_order = candidates[first:] + candidates[:first]
+        busy_share = _run_candidates(candidates_in_order, images, release, results, began_at=began_at)
 
         # The table warns of times that were measured on a busy machine.
         for name in case_names:
             record = results[name]["rykte_alone"] if options.only_rykte else results[name]
             record["busy"].append(busy_share)
         if options.save:
-            _save_results(results)
+            save_results(results)
 
 
 def _run_candidates(
     candidates: Sequence[Candidate],
     images: dict[str, CaseImage],
     release: Release,
-    results: dict[str, Any],
+    results: Results,
     began_at: float,
 ) -> float:
     """Do one run: print its figures, and add them to `results`. `images` has the image of each chosen case.
@@ -157,44 +164,6 @@ def _make_image(case_name: str, scale: int, directory: Path) -> CaseImage:
     built = build_image(directory)
     run("tar", "--extract", "--file", str(built.archive), "--directory", str(directory))
     return CaseImage(case_name, directory, size=sum(layer["size"] for layer in built.manifest["layers"]))
-
-
-def _new_record(case_name: str, image: CaseImage, conditions: str) -> dict[str, Any]:
-    case = CASES[case_name]
-    return {
-        "title": case.title,
-        "image": _describe_image(image),
-        "figures": case.figures,
-        "conditions": conditions,
-        "busy": [],
-        "runs": {},
-    }
-
-
-def _describe_image(image: CaseImage) -> str:
-    size = f"{image.size / 1e6:.2g} MB"
-    if not isinstance(image.source, Image):
-        return f"a real image of {size}"
-    layer_count = len(image.source.layers)
-    return f"one layer of {size}" if layer_count == 1 else f"{size} in {layer_count} layers"
-
-
-def _save_results(results: dict[str, Any]) -> None:
-    """Write one line for each case, in the order of the table."""
-    lines = (f'"{name}": {json.dumps(results[name])}' for name in CASES if name in results)
-    _RESULTS.write_text("{\n" + ",\n".join(lines) + "\n}\n")
-
-
-def _describe_conditions(containerd_version: str, candidates: Sequence[Candidate]) -> str:
-    """Return a sentence with the date, the machine, and the versions of all programs."""
-    linux = ".".join(platform.release().split(".")[:2])
-    # Hashing and unpacking take several times as long on an old processor, so the architecture alone says too little.
-    model = re.search(r"^model name\s*: (.+)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
-    machine = f"{os.cpu_count()} cores ({model[1] if model else platform.machine()}) and Linux {linux}"
-
-    containerd = containerd_version.lstrip("v").partition("+")[0]
-    versions = ", ".join(filter(None, (candidate.version() for candidate in candidates)))
-    return f"Measured on {time.strftime('%Y-%m-%d')} with {machine}, containerd {containerd}, {versions}."
 
 
 def _measure_busy_share() -> float:

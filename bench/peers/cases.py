@@ -8,152 +8,48 @@ the size of the image. Each case has an image of its own, so that no candidate h
 The images are small and the links slow, so that the network decides, although all hosts share the machine's cores.
 """
 
-import sys
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, nullcontext
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from statistics import mean, median
 
-from bench.dataplane.measure import cpu_seconds, distinct_megabytes, process_tree
-from bench.peers.candidates import NODES, Candidate
-from bench.peers.front import SECURE_NAME, secure_front
-from lab.nodes.containerd import Containerd, Release
+from bench.dataplane.measure import distinct_megabytes, process_tree
+from bench.peers.candidates import Candidate
+from bench.peers.front import SECURE_NAME
+from bench.peers.trial import GOSSIP_DELAY_S, REGISTRY_LINK_MBIT, TAG, Result, Trial
+from lab.nodes.containerd import Containerd
 from lab.nodes.cri import Call
 from lab.nodes.image import Image, Layer
-from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 
-#: The figures of one measurement by name, and a `remark` if something went wrong.
-Result = dict[str, float | str]
-_TAG = "v1"
-#: The speed of the registry's link, and the round trip to it, in the cases that use `Trial.slow_registry`.
-_REGISTRY_LINK_MBIT = 80
-_ROUND_TRIP_MS = 20
 #: The speed of each single connection to the registry, in the cases that limit it.
 _CONNECTION_MBIT = 32
 #: The speed of each host in the case `links`. On much slower links, the timeouts of Dragonfly's chart would decide.
 _HOST_LINK_MBIT = 100
 #: A pull with a fault is stopped after this time, which is five times as long as one download from the registry.
 _FAULT_TIMEOUT_S = 30.0
-#: Mirrors get this time after a pull, to tell each other what they have.
-_GOSSIP_DELAY_S = 1.0
 _UPDATE_ROUND_TRIP_MS = 30
 #: A run of `update` is the median of this many versions, because a single pull of less than a second varies too much.
 _UPDATES_PER_RUN = 5
-#: nginx keeps a tag for this long.
+#: The candidate nginx caches a tag for this long. Some cases wait for that, so that it asks the registry again.
 _CACHE_TAG_TTL_S = 1
-#: The registry has stopped sending if it sends no more than this in `_QUIET_INTERVAL_S`.
-_MAX_QUIET_BYTES = 100_000
-_QUIET_INTERVAL_S = 0.2
-
-
-@dataclass(frozen=True, slots=True)
-class CaseImage:
-    """The image that the nodes pull in one case."""
-
-    repository: str
-    #: Layers of random bytes, or the directory of an OCI layout with a real image.
-    source: Image | Path
-    #: The bytes of all layers.
-    size: int
-
-
-class Trial:
-    """One case with one running candidate. Creating it pushes the case's image to the registry."""
-
-    def __init__(self, candidate: Candidate, image: CaseImage) -> None:
-        self.upstream = candidate.lab.upstream
-        self.candidate = candidate
-        self.nodes = candidate.nodes
-        self.image = image
-        self.reference = f"{image.repository}:{_TAG}"
-        if isinstance(image.source, Image):
-            self.upstream.push(image.source, image.repository, _TAG)
-        else:
-            self.upstream.push_layout(image.source, image.repository, _TAG)
-
-    @contextmanager
-    def slow_registry(self) -> Iterator[None]:
-        """Limit the registry's speed, and delay its packets."""
-        self.upstream.namespace.slow_down(_REGISTRY_LINK_MBIT)
-        with self.upstream.adding_latency(_ROUND_TRIP_MS):
-            yield
-        self.upstream.namespace.full_speed()
-
-    def give_first_node_the_image(self) -> None:
-        """Let the first node pull the image, if there is a mirror that can profit from it."""
-        if self.candidate.processes:
-            self.nodes[0].pull(self.reference, timeout_s=300)
-            time.sleep(_GOSSIP_DELAY_S)
-
-    def pull(self, nodes: Sequence[Node], timeout_s: float = 600, fault: Callable[[], Node] | None = None) -> Result:
-        """Let these nodes pull at the same time.
-
-        `fault` is called when the registry has sent half a copy. It returns a host whose pull does not count.
-        """
-        sent_before = self.upstream.namespace.sent_bytes()
-        cpu_before_s = self._candidate_cpu_s()
-        pulls = {node: node.start_pull(self.reference, timeout_s) for node in nodes}
-
-        lost_host = None
-        if fault and self._wait_for_half_a_copy(list(pulls.values()), sent_before):
-            lost_host = fault()
-
-        outcomes = [pull.outcome() for node, pull in pulls.items() if node is not lost_host]
-        if not lost_host:  # a fault kills processes on purpose
-            self.candidate.exit_if_crashed()
-
-        for outcome in outcomes:
-            if not outcome.ok:
-                print(f"{self.candidate.name}: {outcome.status}: {outcome.message}", file=sys.stderr)
-                has_timed_out = outcome.seconds >= timeout_s - 0.5
-                return {"remark": f"not done after {timeout_s:g} s" if has_timed_out else "the pull fails"}
-
-        result: Result = {"seconds": max(outcome.seconds for outcome in outcomes)}
-        if self.candidate.processes and not fault:
-            result["cpu_s"] = self._candidate_cpu_s() - cpu_before_s
-        result["copies"] = (self._wait_for_final_registry_bytes() - sent_before) / self.image.size
-        return result
-
-    def _wait_for_half_a_copy(self, pulls: Sequence[Call], sent_before: int) -> bool:
-        """Wait until the registry has sent half of the image. Return False if all pulls end before that."""
-        while not all(pull.is_done() for pull in pulls):
-            time.sleep(0.1)
-            if self.upstream.namespace.sent_bytes() - sent_before > self.image.size / 2:
-                return True
-        return False
-
-    def _candidate_cpu_s(self) -> float:
-        processes = [process for host in self.candidate.processes for process in self.candidate.processes_on(host)]
-        return sum(cpu_seconds(process.pid) for process in processes if process.is_running())
-
-    def _wait_for_final_registry_bytes(self) -> int:
-        """Return the bytes that the registry has sent, when it has stopped. A cache may still download after a pull."""
-        sent = self.upstream.namespace.sent_bytes()
-        while True:
-            time.sleep(_QUIET_INTERVAL_S)
-            sent_before = sent
-            sent = self.upstream.namespace.sent_bytes()
-            if sent - sent_before <= _MAX_QUIET_BYTES:
-                return sent
 
 
 def _measure_footprint(trial: Trial) -> Result:
     """Return the memory and the extra disk after a pull: the mean of the nodes, and the sum of the central hosts."""
     candidate = trial.candidate
-    if not candidate.processes:
+    if not candidate.processes:  # there is no mirror
         return {}
 
     pull_result = trial.pull(trial.nodes)
-    if "remark" in pull_result:
+    if "remark" in pull_result:  # a pull has failed
         return pull_result
 
     time.sleep(3)  # measure the candidate at rest
     memory_mb = {host: _memory_mb(candidate, host) for host in candidate.processes}
     disk_mb = {host: _disk_mb(candidate, host) for host in candidate.processes}
 
+    # A central host is one that the candidate has added to the pulling nodes, such as that of a cache.
     result: Result = {}
     for name, by_host in ("memory_mb", memory_mb), ("disk_mb", disk_mb):
         result[name] = mean(by_host.get(node, 0.0) for node in trial.nodes)
@@ -200,7 +96,10 @@ def _pull_held_image(trial: Trial) -> Result:
 
 
 def _pull_updates(trial: Trial) -> Result:
-    """Replace the image's last layer, and let two nodes pull the new version one after the other."""
+    """Replace the image's last layer, and let two nodes pull the new version one after the other.
+
+    Return the seconds of the first node, and of a further one, which can get the new layer from the first.
+    """
     assert isinstance(trial.image.source, Image)
     *base, last = trial.image.source.layers
     repository = trial.image.repository
@@ -215,7 +114,7 @@ def _pull_updates(trial: Trial) -> Result:
             tag = f"update-{number}"
             trial.upstream.push(Image((*base, Layer(tag, last.file_size))), repository, tag)
             first_s.append(_pull_securely(trial.nodes[0], f"{repository}:{tag}"))
-            time.sleep(_GOSSIP_DELAY_S)
+            time.sleep(GOSSIP_DELAY_S)
             further_s.append(_pull_securely(trial.nodes[1], f"{repository}:{tag}"))
     trial.candidate.exit_if_crashed()
     return {"first_s": median(first_s), "further_s": median(further_s)}
@@ -233,12 +132,12 @@ def _pull_moved_tag(trial: Trial) -> Result:
     """Point the tag to a new image while one node has the old image, and report which of them another node gets."""
     trial.give_first_node_the_image()
     newer = Image.of("newer", 100_000)
-    trial.upstream.push(newer, trial.image.repository, _TAG)
+    trial.upstream.push(newer, trial.image.repository, TAG)
     time.sleep(_CACHE_TAG_TTL_S)
 
     puller = trial.nodes[1]
     result = trial.pull([puller])
-    if "remark" in result:
+    if "remark" in result:  # the pull has failed
         return result
     version = "new" if puller.points_to(trial.reference) == newer.digest else "old"
     return {"remark": f"gets the {version} image"}
@@ -299,7 +198,7 @@ CASES = {
         _measure_footprint,
         figures=("memory_mb", "central_memory_mb", "disk_mb", "central_disk_mb"),
     ),
-    "new": Case(f"The registry's link has {_REGISTRY_LINK_MBIT} Mbit/s", _pull_from_slow_registry),
+    "new": Case(f"The registry's link has {REGISTRY_LINK_MBIT} Mbit/s", _pull_from_slow_registry),
     "links": Case(f"Each host's link has {_HOST_LINK_MBIT} Mbit/s", _pull_over_slow_links),
     "connections": Case(
         f"{_CONNECTION_MBIT} Mbit/s for each connection to the registry", _pull_over_slow_connections, layers_mb=[60]
@@ -336,50 +235,3 @@ CASES = {
     ),
     "downloader-lost": Case("The machine that downloads dies halfway", _pull_and_lose_downloader, layers_mb=[60]),
 }
-
-
-def measure_candidate(
-    candidate: Candidate, images: Mapping[str, CaseImage], release: Release
-) -> Iterator[tuple[str, Result]]:
-    """Run the named cases with their images, and yield each name with its result. A failed pull is a result too."""
-    suitable = {name: image for name, image in images.items() if CASES[name].suits(candidate)}
-    if not candidate.shares_lab_between_cases:
-        for name, image in suitable.items():
-            yield from _measure_in_one_lab(candidate, {name: image}, release)
-    elif suitable:
-        yield from _measure_in_one_lab(candidate, suitable, release)
-
-
-def _measure_in_one_lab(
-    candidate: Candidate, images: Mapping[str, CaseImage], release: Release
-) -> Iterator[tuple[str, Result]]:
-    needs_tls_and_login = any(CASES[name].needs_tls_and_login for name in images)
-    with Lab(release, NODES) as lab, closing(candidate), secure_front(lab) if needs_tls_and_login else nullcontext():
-        lab.start_upstream()
-        candidate.install(lab)
-
-        for index, (name, image) in enumerate(images.items()):
-            with _running_containerds(candidate, CASES[name]):
-                if index == 0:
-                    candidate.start()
-
-                # In a real cluster, a rollout is not the first pull of a node. So the extra work of a first pull is
-                # done before the measurement.
-                tiny_image = CaseImage("earlier", Image.of(f"before-{name}", 1000), size=1000)
-                Trial(candidate, tiny_image).pull(candidate.nodes)
-                candidate.wait_until_settled()
-
-                yield name, CASES[name].measure(Trial(candidate, image))
-
-
-@contextmanager
-def _running_containerds(candidate: Candidate, case: Case) -> Iterator[None]:
-    """Run the containerds with the configuration of this case."""
-    default_configs = {node.containerd: node.containerd.config.read_text() for node in candidate.nodes}
-    for containerd in default_configs:
-        case.configure(containerd)
-    candidate.lab.start_containerds(*NODES)
-    yield
-    for containerd, text in default_configs.items():
-        containerd.process.kill()
-        containerd.config.write_text(text)

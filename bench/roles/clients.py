@@ -37,7 +37,7 @@ from app.oci.key import Digest
 from app.peers.client import Peers
 from app.peers.http_message import read_head, write_request
 from app.peers.messages import PeerMessage, parse_message
-from bench.overhead.crowd import Puppet
+from bench.overhead.puppets import Puppet
 
 REGISTRY = "registry.example"
 _LAYER_BYTES = 150_000_000

@@ -1,6 +1,7 @@
 """The reports that the simulated members send when the mirror asks them, as it does for `rykte status --cluster`.
 
-Each member has two reports: the images that it holds, and its state. All members have just pulled the same image.
+Each member, a `Puppet`, has two reports: the images that it holds, and its state. The cluster's images are known only
+by their numbers, so their names and digests are made up from those. All members have just pulled image 0.
 """
 
 import time
@@ -13,7 +14,7 @@ from app.admin.reporting.own_images import HeldImage, ImagesReport
 from app.admin.reporting.reports import StateReport
 from app.oci.key import Digest
 from app.peers.messages import parse_message
-from bench.overhead.crowd import Puppet
+from bench.overhead.puppets import Puppet
 from bench.roles.clients import REGISTRY
 
 LAYERS = 14
@@ -37,7 +38,12 @@ def _held_image(number: int) -> HeldImage:
     index_digest = _digest_of(f"index {number}")
     manifest_digest = _digest_of(f"manifest {number}")
     return HeldImage(
-        [image_name(number)], index_digest, manifest_digest, _IMAGE_BYTES, is_complete=True, stored_at=_BEGAN_AT
+        names=[image_name(number)],
+        digest=index_digest,
+        manifest=manifest_digest,
+        size=_IMAGE_BYTES,
+        is_complete=True,
+        stored_at=_BEGAN_AT,
     )
 
 
@@ -55,8 +61,17 @@ def _images_report(puppet: Puppet, body: bytes) -> bytes:
 
 def _layer_from_peer(number: int, peer: str) -> PartInfo:
     """Return the record of a layer that has come completely from this peer."""
-    short_digest = _digest_of(f"layer {number}")[:19]
-    return PartInfo(short_digest, "layer", _LAYER_BYTES, _LAYER_BYTES, "complete", "peers", _LAYER_BYTES, peers=[peer])
+    short_digest = _digest_of(f"layer {number}")[: len("sha256:") + 12]  # a report has only 12 digits
+    return PartInfo(
+        digest=short_digest,
+        kind="layer",
+        size=_LAYER_BYTES,
+        received=_LAYER_BYTES,
+        state="complete",
+        source="peers",
+        from_peers=_LAYER_BYTES,
+        peers=[peer],
+    )
 
 
 def _state_report(puppet: Puppet, body: bytes) -> bytes:
@@ -81,8 +96,8 @@ def _state_report(puppet: Puppet, body: bytes) -> bytes:
         slowest_peer=None,
         parts=[_layer_from_peer(number, peer=puppet.node_name) for number in range(LAYERS)],
     )
-    return to_json(StateReport(__version__, _BEGAN_AT, finished=[pull]))
+    return to_json(StateReport(__version__, started_at=_BEGAN_AT, finished=[pull]))
 
 
-#: For `Crowd.handlers`: each gets the member that is asked, and the body of the request.
+#: For `PuppetHttp.handlers`: each gets the member that is asked, and the body of the request.
 HANDLERS = {f"{PREFIX}/state": _state_report, f"{PREFIX}/images": _images_report}

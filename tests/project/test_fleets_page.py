@@ -1,7 +1,7 @@
 """The tables of docs/explanation/fleets.md show the results of `make bench NAME=fleet`.
 
-That benchmark saves its results as JSON. Each table stands between two marks with its name, and `with_table` returns
-the page with new rows there. So the page is up to date if drawing a table again changes nothing.
+That benchmark saves its results as JSON. Each table stands between two marks with its name, and `replace_table`
+returns the page with new rows there. So the page is up to date if drawing a table again changes nothing.
 """
 
 import json
@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from bench.fleet.cases import fleet_rows, with_table
 from bench.fleet.clouds import cloud_rows
 from bench.fleet.large import large_rows
 from bench.fleet.outages import outage_rows
+from bench.fleet.sizes import fleet_rows
+from bench.fleet.tables import replace_table
 
 ROOT = Path(__file__).parents[2]
 
@@ -31,8 +32,8 @@ def test_a_table_shows_the_saved_results(table_name, make_rows, results_file) ->
     page = (ROOT / "docs/explanation/fleets.md").read_text()
     results = json.loads((ROOT / "bench/fleet" / results_file).read_text())
 
-    redrawn_page = with_table(page, table_name, make_rows(results))
-    emptied_page = with_table(page, table_name, rows=())
+    redrawn_page = replace_table(page, table_name, make_rows(results))
+    emptied_page = replace_table(page, table_name, rows=())
 
     assert redrawn_page == page
     assert emptied_page != page, "the page has no table of this name"

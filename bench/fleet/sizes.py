@@ -1,4 +1,4 @@
-"""The fleets that are simulated in several sizes, the table of their results, and what all tables share.
+"""The fleets that are simulated in several sizes, and the table of their results.
 
 A *fleet* is a simulated cluster, and in a *rollout* all its nodes pull one image. By default the image has 300 MB, and
 each node and the registry have 1 Gbit/s. The main figure is the number of *copies*: the bytes that the registry has
@@ -8,15 +8,13 @@ sent, divided by the size of the image. A case is run several times, each with a
 of the registry.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
-from lab.docs.formatting import formatted
+from bench.fleet.tables import Runs, format_range, heading_rows
 from lab.simulation.pulls.fleet import Fleet
 from lab.simulation.pulls.scenario import MB
 
-#: The figures of one case by name, once for each seed.
-Runs = Sequence[Mapping[str, float]]
 #: The content of results.json: the fields of a `Rollout`, by the case's name and the number of nodes.
 Results = Mapping[str, Mapping[str, Runs]]
 
@@ -31,7 +29,7 @@ class FleetCase:
 
 #: The option `--nodes` replaces the number of nodes.
 _DEFAULT_FLEET = Fleet(nodes=0)
-CASES = {
+SIZED_CASES = {
     "equal": FleetCase("Equal nodes", _DEFAULT_FLEET),
     "mixed": FleetCase(
         "Each tenth node has a third of the speed", replace(_DEFAULT_FLEET, slow_node_speed_share=1 / 3)
@@ -64,7 +62,7 @@ def fleet_rows(results: Results) -> Iterator[list[str]]:
     yield from heading_rows(
         "Fleet", "Nodes", "Seeds", "Copies", "Copies across zones", "Last node, s", "One node, s", "Without Rykte, s"
     )
-    for name, case in CASES.items():
+    for name, case in SIZED_CASES.items():
         for index, (nodes, runs) in enumerate(runs_by_size(results, name).items()):
             fleet = replace(case.fleet, nodes=nodes)
             yield [
@@ -83,27 +81,3 @@ def runs_by_size(results: Results, case_name: str) -> dict[int, Runs]:
     """Return the saved runs of a case by their number of nodes, beginning with the smallest."""
     saved = results.get(case_name, {})
     return {int(nodes): saved[nodes] for nodes in sorted(saved, key=int)}
-
-
-def heading_rows(*columns: str) -> list[list[str]]:
-    """Return the first two rows of a Markdown table."""
-    return [list(columns), ["---"] * len(columns)]
-
-
-def format_range(runs: Runs, figure: str, *, digits: int) -> str:
-    """Return the lowest and highest value of a figure, such as `1.00 to 1.04`, or one value if they look the same."""
-    values = [run[figure] for run in runs]
-    lowest = f"{min(values):.{digits}f}"
-    highest = f"{max(values):.{digits}f}"
-    return lowest if lowest == highest else f"{lowest} to {highest}"
-
-
-def with_table(page: str, name: str, rows: Iterable[Sequence[str]]) -> str:
-    """Return the page with a new table between the two marks that have this name."""
-    begin_mark = f"<!-- begin: make bench NAME=fleet, {name} -->\n"
-    end_mark = f"<!-- end: make bench NAME=fleet, {name} -->\n"
-    text_before = page.partition(begin_mark)[0]
-    text_after = page.partition(end_mark)[2]
-
-    table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
-    return formatted(text_before + begin_mark + table + end_mark + text_after)
