@@ -73,7 +73,7 @@ class LoginPort(RegistryPort):
     def __init__(self, *, is_open: bool = False, node_name: str = "node") -> None:
         super().__init__(is_open=is_open, node_name=node_name)
         self.upstream.result = CheckResult.DENIES
-        self.upstream.logins["hunter2"] = CheckResult.SILENT
+        self.upstream.result_by_password["hunter2"] = CheckResult.SILENT
         self._token = {} if is_open else TOKEN_HEADERS
 
     def send(self, path: str, *args: Any, **options: Any) -> Response:
@@ -128,7 +128,7 @@ def test_the_posted_secret_reaches_only_the_check(make_port: MakePort, is_open: 
         response = port.send(TAG_PATH, Authorization=token)
 
     assert response.headers["Docker-Content-Digest"] == str(IMAGE.digest)
-    assert port.upstream.passwords == ["hunter2"]
+    assert port.upstream.checked_passwords == ["hunter2"]
     assert "hunter2" not in repr((lines, token, response.headers))
 
 
@@ -239,13 +239,13 @@ def test_an_unusable_secret_counts_as_none(make_port: MakePort, form: bytes) -> 
     port = make_port()
 
     assert port.send(TAG_PATH, Authorization=port.log_in(form)).status_code == 404
-    assert port.upstream.passwords == [""]
+    assert port.upstream.checked_passwords == [""]
 
 
 def test_no_secret_outlives_its_request(make_port: MakePort) -> None:
     """Only the secret's hash stays, even if its check has proved an outage."""
     port = make_port()
-    port.upstream.logins["brief"] = CheckResult.SILENT
+    port.upstream.result_by_password["brief"] = CheckResult.SILENT
     token = port.log_in(b"password=brief")
     assert is_in_memory("brief")  # shows that this search can find a secret
     assert port.send(TAG_PATH, Authorization=token).status_code == 200

@@ -8,15 +8,13 @@ containerd asks the hosts of its hosts.toml in order, and the mirror (Rykte on t
 At `LAST`, the mirror knows that the registry gave no digest, but not why. So it has containerd ask the registry again.
 That is a *check*, and the test chooses its result with `node.upstream.result`.
 
-The steps below return the tag's *resolver*. That is "registry" if the mirror declines the request. If the cluster
-resolves the tag, it is the reason: "outage", "immutable" or "stale".
-
 containerd holds a *lease* while an attempt runs, and adds the manifest to the lease when it has the digest. The mirror
 watches the leases to learn how far each attempt has come.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from enum import Enum
 from itertools import count
 from typing import Any
 
@@ -33,17 +31,29 @@ from lab.images import TestImage, build_image
 
 NAME = "docker.io/library/nginx:main"
 TAG = parse_image_name(NAME)
-#: No node has this tag.
-UNHELD_TAG = parse_image_name("docker.io/library/nginx:new")
+TAG_ON_NO_NODE = parse_image_name("docker.io/library/nginx:new")
 #: The node has the old image under `TAG`.
 OLD_IMAGE = build_image([b"one"])
 NEW_IMAGE = build_image([b"two"])
-#: The cluster takes a digest from a *holder*, a node that has the image. The registry gave it that digest so long ago.
-HOLDER_AGE_S = 50.0
+#: The cluster takes a digest from a *holder*, a node that has the image. The holder got it from the registry this many
+#: seconds ago.
+HOLDERS_CONFIRMATION_AGE_S = 50.0
 #: The kubelet's first pause between two attempts.
 RETRY_PAUSE_S = 10.0
 #: A pattern for `immutable` and `stale`.
 ALL_TAGS = "."
+
+
+class TagOutcome(Enum):
+    """What the mirror does with a request for a tag. The values are those of `TagResolution.resolver`."""
+
+    #: The mirror declines the request, so the pod gets the registry's image or its error.
+    LEFT_TO_REGISTRY = "registry"
+
+    # The mirror responds with a digest that some node of the cluster has.
+    RESOLVED_IN_OUTAGE = "outage"
+    RESOLVED_AS_IMMUTABLE = "immutable"  # because of `--immutable-tags`
+    RESOLVED_AS_STALE = "stale"  # because of `--stale-tags`
 
 
 @dataclass
@@ -88,15 +98,15 @@ class ResolvingNode:
         self.rule.watcher.stop()
         self.upstream.stop()
 
-    def create_lease(self, *images: TestImage, is_lasting: bool = False) -> None:
-        """Create a pull's lease, which holds these manifests. Unless it is lasting, it ends in `pass_time`."""
+    def create_lease(self, *images: TestImage, keeps_running: bool = False) -> None:
+        """Create a pull's lease, which holds these manifests. It ends in `pass_time`, unless it `keeps_running`."""
         # The fake store keeps containerd's leases in its field `pulls`.
         lease = f"lease {next(self._lease_numbers)}"
         self.store.pulls[lease] = self.clock.now, {image.digest for image in images}
-        if not is_lasting:
+        if not keeps_running:
             self._brief_leases.append(lease)
 
-    def end_all_leases(self) -> None:
+    def end_all_pulls(self) -> None:
         self.store.pulls.clear()
 
     def _add_to_latest_lease(self, image: TestImage) -> None:
@@ -107,34 +117,36 @@ class ResolvingNode:
         self.pulls.record_request(query)
         self.rule.record_request(query)
 
-    def request_tag(self, tag: Key = TAG, entry: Entry = Entry.LAST, pod: Pod | None = None) -> str:
-        """Send one request for the tag, and return its resolver."""
+    def request_tag(self, tag: Key = TAG, entry: Entry = Entry.LAST, pod: Pod | None = None) -> TagOutcome:
+        """Send one request for the tag to one of the mirror's entries in hosts.toml."""
         query = Query(Kind.MANIFEST, tag, begins_pull=True, entry=entry)
         self._record_request(query)
 
         action, _cause = self.rule.choose(query, pod)
         if action not in RESOLVER_BY_ACTION:
             self.rule.record_decline(query)
-            return "registry"
-        self.rule.record_resolution(tag, action, OLD_IMAGE.digest, HOLDER_AGE_S, HolderCounts())
-        return RESOLVER_BY_ACTION[action]
+            return TagOutcome.LEFT_TO_REGISTRY
+        self.rule.record_resolution(tag, action, OLD_IMAGE.digest, HOLDERS_CONFIRMATION_AGE_S, HolderCounts())
+        return TagOutcome(RESOLVER_BY_ACTION[action])
 
-    def begin_attempt(self, tag: Key = TAG, *, is_lasting: bool = False) -> str:
-        """Create a lease, and request the tag before the registry. Return the resolver."""
-        self.create_lease(is_lasting=is_lasting)
+    def begin_pull(self, tag: Key = TAG, *, keeps_running: bool = False) -> TagOutcome:
+        """Create a lease, and send the pull's first request, which comes to the mirror before the registry."""
+        self.create_lease(keeps_running=keeps_running)
         return self.request_tag(tag, Entry.PLAIN)
 
-    def attempt_pull(self, tag: Key = TAG, *, is_lasting: bool = False, pod: Pod | None = None) -> str:
-        """Make an attempt that gets no digest from the registry, if it goes there. Return the resolver."""
-        resolver = self.begin_attempt(tag, is_lasting=is_lasting)
-        if resolver != "registry":
-            return resolver
+    def pull_with_registry_error(
+        self, tag: Key = TAG, *, keeps_running: bool = False, pod: Pod | None = None
+    ) -> TagOutcome:
+        """Begin a pull. If the mirror leaves it to the registry, it gets an error there, and comes back."""
+        outcome = self.begin_pull(tag, keeps_running=keeps_running)
+        if outcome is not TagOutcome.LEFT_TO_REGISTRY:
+            return outcome
         return self.request_tag(tag, Entry.LAST, pod)
 
     def begin_slow_pull(self, tag: Key, image: TestImage | None = None, *, run_for_s: float) -> None:
-        """Begin a lasting attempt, and let it run for a while. With an image, the attempt requests its manifest."""
+        """Begin a pull that keeps running, and let time pass. With an image, the pull requests its manifest."""
         self.clock.now += 1  # so that this pull begins after all earlier steps
-        self.begin_attempt(tag, is_lasting=True)
+        self.begin_pull(tag, keeps_running=True)
         if image:
             self._add_to_latest_lease(image)
             self.request_manifest(image)
@@ -151,16 +163,20 @@ class ResolvingNode:
         self.pulls.poll_leases()
         return query
 
-    def miss_manifest(self, image: TestImage) -> None:
+    def request_missing_manifest(self, image: TestImage) -> None:
         """Request the manifest by its digest, and let no node deliver it."""
         self.rule.record_decline(self.request_manifest(image))
 
-    def finish_pull(self, image: TestImage) -> None:
+    def mark_manifest_as_downloading(self, image: TestImage) -> None:
+        """containerd locks a blob while one pull downloads it. Other pulls then wait, and don't request it."""
+        self.store.locked = {image.digest}
+
+    def store_pulled_image(self, image: TestImage) -> None:
         self._store_tag(image, is_imported=False)
 
-    def import_image(self, image: TestImage, *, is_marked: bool = False) -> None:
+    def import_image(self, image: TestImage, *, has_import_annotation: bool = False) -> None:
         """Import the image under `TAG`. That looks just like the end of a pull, unless an annotation marks it."""
-        self._store_tag(image, is_imported=is_marked)
+        self._store_tag(image, is_imported=has_import_annotation)
 
     def _store_tag(self, image: TestImage, *, is_imported: bool) -> None:
         record = Image(NAME, image.target, self.clock.now, is_imported=is_imported)
@@ -170,14 +186,18 @@ class ResolvingNode:
 
     def confirmation_age_s(self) -> float | None:
         """Return how long ago, as the mirror thinks, the registry resolved `TAG` to the image stored last."""
-        assert self._stored_record is not None, "call `finish_pull` or `import_image` first"
+        assert self._stored_record is not None, "call `store_pulled_image` or `import_image` first"
         return self.rule.confirmations.age_s(TAG, self._stored_record)
 
     def wait_until_kubelet_retries(self) -> None:
         self.pass_time(RETRY_PAUSE_S)
 
+    def let_all_pulls_run(self, *, for_s: float) -> None:
+        """Only advance the clock. Unlike `pass_time`, this ends no pull."""
+        self.clock.now += for_s
+
     def pass_time(self, seconds: float) -> None:
-        """End the attempts that are not lasting, advance the clock, and let the watcher make its checks."""
+        """End each pull unless it `keeps_running`, advance the clock, and let the watcher make its checks."""
         while self._brief_leases:
             self.store.pulls.pop(self._brief_leases.pop(), None)
         self.pulls.poll_leases()

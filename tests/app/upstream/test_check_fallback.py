@@ -2,11 +2,10 @@
 
 The mirror (Rykte on this node) *checks* whether a registry works by letting containerd ask it for an image. It prefers
 a *transfer*, with which containerd 2 asks one host for the real name and downloads nothing. The fallback is an ordinary
-*pull*, but of a random name in the same repository. A healthy registry responds to that with 404 (the result
-`RESPONDS`), which does not show whether the real name works. So `rykte doctor` warns of the fallback, with the text of
-`find_problem`.
+*pull*, but of a random name in the same repository. A healthy registry responds to that with 404, which does not show
+whether the real name works. So `rykte doctor` warns of the fallback, with the text of `find_problem`.
 
-A false "down" would give pods outdated images, so the result is `UNKNOWN` if a check may differ from a pod's pull.
+A false "down" would give pods outdated images, so a check has `NO_RESULT` if it may differ from a pod's pull.
 `FakeContainerd` has version 2 unless a test says otherwise, and records the `transfers` and `pulls`.
 """
 
@@ -23,6 +22,11 @@ from app.hosts.routes import Routes
 from app.oci.key import Digest, Key
 from app.upstream.result import CheckResult
 from lab.fakes.upstream import MIRROR_ADDRESS
+from tests.app.upstream.check_results import (
+    GOT_5XX,
+    GOT_404_FOR_RANDOM_NAME,
+    NO_RESULT,
+)
 from tests.app.upstream.fake_containerd import (
     CACHE_API,
     ONLY_REGISTRY,
@@ -36,7 +40,7 @@ from tests.app.upstream.fake_containerd import (
 
 # -- a transfer is made only if it asks the host just as a real pull would --
 # containerd reads the host's settings for a transfer from `CHECKS_DIRECTORY`, which `rykte mirror add` has written.
-# `routes` is what the mirror knows of containerd's hosts.toml files.
+# `containerd.routes` is what the mirror knows of containerd's hosts.toml files, and of the directory that holds them.
 
 
 def _assert_check_falls_back_to_a_pull(containerd: FakeContainerd, *, secret: PullSecret | None = None) -> None:
@@ -46,7 +50,7 @@ def _assert_check_falls_back_to_a_pull(containerd: FakeContainerd, *, secret: Pu
 
     assert containerd.transfers == []
     assert len(containerd.pulls) == 1
-    assert result is CheckResult.RESPONDS
+    assert result is GOT_404_FOR_RANDOM_NAME
 
 
 @pytest.mark.parametrize(
@@ -65,8 +69,8 @@ def test_no_transfer_is_made_if_containerd_cannot_read_the_host_options(tmp_path
 @pytest.mark.parametrize(
     ("hosts_toml", "result"),
     [
-        pytest.param(ONLY_REGISTRY, CheckResult.FAILS, id="alone, so its 502 is the result"),
-        pytest.param(WITH_CACHE, CheckResult.UNKNOWN, id="beside a cache that cannot be asked and may work"),
+        pytest.param(ONLY_REGISTRY, GOT_5XX, id="alone, so its 502 is the result"),
+        pytest.param(WITH_CACHE, NO_RESULT, id="beside a cache that cannot be asked and may work"),
     ],
 )
 def test_a_registry_without_options_gets_its_transfer_without_a_directory(
@@ -107,7 +111,7 @@ def test_no_host_is_asked_if_the_mirror_knows_no_hosts_toml(tmp_path: Path) -> N
     containerd = FakeContainerd(tmp_path)
     containerd.routes = Routes()
 
-    assert containerd.check() is CheckResult.UNKNOWN
+    assert containerd.check() is NO_RESULT
 
     assert containerd.transfers == []
     assert containerd.pulls == []
@@ -121,9 +125,9 @@ def test_no_host_is_asked_if_the_mirror_knows_no_hosts_toml(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("reply", "result"),
     [
-        (Reply.HTTP_502, CheckResult.FAILS),
-        (Reply.HTTP_404, CheckResult.RESPONDS),
-        (Reply.NO_CONNECTION_TO_MIRROR, CheckResult.UNKNOWN),  # says nothing about the registry
+        (Reply.HTTP_502, GOT_5XX),
+        (Reply.HTTP_404, GOT_404_FOR_RANDOM_NAME),
+        (Reply.NO_CONNECTION_TO_MIRROR, NO_RESULT),  # says nothing about the registry
     ],
 )
 def test_each_check_pulls_a_new_random_name_in_the_same_repository(
@@ -155,14 +159,14 @@ def test_a_pull_gives_no_result_for_several_hosts(tmp_path: Path) -> None:
     """containerd reports one error for all hosts, so a dead cache could hide a registry that works."""
     containerd = _containerd_1_with_unreachable_registry(tmp_path, WITH_CACHE)
 
-    assert containerd.check() is CheckResult.UNKNOWN
+    assert containerd.check() is NO_RESULT
 
 
 def test_containerd_1_without_cri_gives_no_result(tmp_path: Path) -> None:
     containerd = _containerd_1_with_unreachable_registry(tmp_path, ONLY_REGISTRY)
     containerd.has_cri = False
 
-    assert containerd.check() is CheckResult.UNKNOWN
+    assert containerd.check() is NO_RESULT
 
 
 def test_a_pull_that_bypasses_the_mirror_gives_no_result(tmp_path: Path) -> None:
@@ -170,4 +174,4 @@ def test_a_pull_that_bypasses_the_mirror_gives_no_result(tmp_path: Path) -> None
     containerd = _containerd_1_with_unreachable_registry(tmp_path, ONLY_REGISTRY)
     containerd.pulls_reach_mirror = False
 
-    assert containerd.check() is CheckResult.UNKNOWN
+    assert containerd.check() is NO_RESULT

@@ -5,7 +5,7 @@ may fail only after the login, so some checks carry the secret of the pod whose 
 the secret could leak, and a pod could fake an outage with a wrong secret, to get a private image from other nodes.
 
 containerd 2 checks with a *transfer*, which asks one host for the real name. The other way, and the only one for
-containerd 1, is an ordinary *pull* of a random name. A result reads as "the registry …", for example `DENIES` for 401.
+containerd 1, is an ordinary *pull* of a random name.
 """
 
 from dataclasses import replace
@@ -17,6 +17,14 @@ from structlog.testing import capture_logs
 from app.content.values import PullSecret
 from app.upstream.result import CheckResult
 from lab.fakes.upstream import MIRROR_ADDRESS
+from tests.app.upstream.check_results import (
+    GOT_5XX,
+    GOT_401,
+    GOT_NO_CONNECTION,
+    GOT_UNCLEAR_ERROR,
+    NO_RESULT,
+    TIMED_OUT,
+)
 from tests.app.upstream.fake_containerd import (
     ONLY_REGISTRY,
     REGISTRY_API,
@@ -37,8 +45,8 @@ NO_CREDENTIALS = PullSecret("id")
 @pytest.mark.parametrize(
     ("reply_to_pull", "result"),
     [
-        pytest.param(Reply.HTTP_502, CheckResult.FAILS, id="the pull's 502 counts"),
-        pytest.param(Reply.NO_CONNECTION_TO_MIRROR, CheckResult.DENIES, id="no result, so the transfer's 401 counts"),
+        pytest.param(Reply.HTTP_502, GOT_5XX, id="the pull's 502 counts"),
+        pytest.param(Reply.NO_CONNECTION_TO_MIRROR, GOT_401, id="no result, so the transfer's 401 counts"),
     ],
 )
 def test_a_pull_is_preferred_to_a_transfer_for_a_pod_without_a_secret(
@@ -51,23 +59,24 @@ def test_a_pull_is_preferred_to_a_transfer_for_a_pod_without_a_secret(
 
     assert containerd.check(secret=NO_CREDENTIALS) is result
 
-    assert [secret for _name, secret in containerd.pulls] == [NO_CREDENTIALS]
+    secrets_of_pulls = [secret for _name, secret in containerd.pulls]
+    assert secrets_of_pulls == [NO_CREDENTIALS]
 
 
-# -- errors: `FAILS`, `SILENT` and `UNREACHABLE` count towards an outage, and `DENIES` and `ERRS` don't --
+# -- a 5xx, a timeout and a failed connection count towards an outage, but a 401 or an unclear error does not --
 
 #: Errors whose meaning does not depend on the password, with their results.
 CLEAR_ERRORS = {
-    Reply.HTTP_502: CheckResult.FAILS,
-    Reply.HTTP_401: CheckResult.DENIES,
-    Reply.NO_HEADERS_IN_TIME: CheckResult.SILENT,
+    Reply.HTTP_502: GOT_5XX,
+    Reply.HTTP_401: GOT_401,
+    Reply.NO_HEADERS_IN_TIME: TIMED_OUT,
 }
 #: Errors that a wrong password may have caused, with their results in a check without a secret.
 AMBIGUOUS_ERRORS = {
-    Reply.TOKEN_SERVICE_502: CheckResult.FAILS,
-    Reply.CHECK_TIMED_OUT: CheckResult.SILENT,
-    Reply.BROKEN_CONNECTION: CheckResult.UNREACHABLE,
-    Reply.MALFORMED_HEADER: CheckResult.ERRS,
+    Reply.TOKEN_SERVICE_502: GOT_5XX,
+    Reply.CHECK_TIMED_OUT: TIMED_OUT,
+    Reply.BROKEN_CONNECTION: GOT_NO_CONNECTION,
+    Reply.MALFORMED_HEADER: GOT_UNCLEAR_ERROR,
 }
 with_both_versions = pytest.mark.parametrize("major_version", [1, 2])
 
@@ -98,7 +107,7 @@ def test_an_ambiguous_error_is_no_outage_in_a_check_with_a_secret(
     """Some token services respond 500 to a wrong password, and some proxies hang up."""
     containerd = _containerd_that_always_gets(reply, tmp_path, major_version)
 
-    assert containerd.check(secret=SECRET) is CheckResult.ERRS
+    assert containerd.check(secret=SECRET) is GOT_UNCLEAR_ERROR
     assert containerd.check(secret=None) is result_without_secret
 
 
@@ -150,6 +159,6 @@ def test_no_secret_is_used_without_a_last_entry_on_loopback(tmp_path: Path, regi
     key = replace(TAG, registry=registry)
 
     assert not containerd.checker.may_receive_secret(key, mirror_address)
-    assert containerd.check(key, secret=SECRET) is CheckResult.UNKNOWN
+    assert containerd.check(key, secret=SECRET) is NO_RESULT
     assert containerd.transfers == []
     assert containerd.pulls == []

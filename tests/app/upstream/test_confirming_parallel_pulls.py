@@ -5,15 +5,11 @@ node's mirror (Rykte) notes when the registry resolved the tag to its image: the
 sees the registry's response, so it takes the beginning of the pull that has brought the image. But containerd does not
 say which pull has stored an image, and the wrong one would make the image look too new or too old.
 
-The node starts with `OLD_IMAGE` under `TAG`, never confirmed. A test plays containerd with these steps:
+The node starts with `OLD_IMAGE` under `TAG`, never confirmed. A test plays containerd: a pull begins, by default of
+`TAG`, and gets its digest from the registry. It requests the manifest, unless the node has it or another pull is
+downloading it. In the end, `store_pulled_image` stores `TAG`.
 
-    begin_attempt(tag)           a pull begins, by default of `TAG`, and goes to the registry
-    request_manifest(image)      the latest pull has its digest, and begins to download
-    begin_slow_pull(tag, image)  both steps, in a lasting attempt; without an image, it requests no manifest
-    finish_pull(image)           containerd stores `TAG`
-    pass_time(seconds)           ends each attempt that is not `is_lasting`, whereas `clock.now += 1` lets it run on
-
-containerd downloads each manifest only once. While it does, the manifest is in `store.locked`, and other pulls wait.
+A pull is over as soon as the test calls `pass_time`, unless it `keeps_running`, as a slow pull always does.
 """
 
 from dataclasses import replace
@@ -29,13 +25,13 @@ from tests.app.upstream.resolving_node import (
     NEW_IMAGE,
     OLD_IMAGE,
     TAG,
-    UNHELD_TAG,
+    TAG_ON_NO_NODE,
     MakeNode,
     ResolvingNode,
 )
 
 #: A second tag in the repository of `TAG`.
-OTHER_TAG = UNHELD_TAG
+OTHER_TAG = TAG_ON_NO_NODE
 
 
 @pytest.fixture
@@ -44,12 +40,12 @@ def node(make_node: MakeNode) -> ResolvingNode:
 
 
 def test_the_download_of_another_tag_does_not_prevent_the_confirmation(node: ResolvingNode) -> None:
-    node.begin_attempt(TAG)
-    node.begin_attempt(OTHER_TAG)
+    node.begin_pull(TAG)
+    node.begin_pull(OTHER_TAG)
     node.request_manifest(NEW_IMAGE)  # for `OTHER_TAG`; the pull of `TAG` needs no download
-    node.clock.now += 1
+    node.let_all_pulls_run(for_s=1)
 
-    node.finish_pull(OLD_IMAGE)
+    node.store_pulled_image(OLD_IMAGE)
 
     assert node.confirmation_age_s() == 1
 
@@ -59,32 +55,33 @@ def test_the_second_tag_of_one_image_is_confirmed_by_its_own_pull(node: Resolvin
     node.begin_slow_pull(TAG, NEW_IMAGE, run_for_s=10)
     node.pass_time(50)
 
-    node.finish_pull(NEW_IMAGE)
+    node.store_pulled_image(NEW_IMAGE)
 
     assert node.confirmation_age_s() == 10 + 50
 
 
 def test_a_pull_by_digest_at_the_same_time_does_not_prevent_the_confirmation(node: ResolvingNode) -> None:
-    node.begin_attempt(is_lasting=True)
+    node.begin_pull(keeps_running=True)
     name_with_digest = replace(TAG, reference=NEW_IMAGE.digest)
     node.rule.record_request(Query(Kind.MANIFEST, name_with_digest, begins_pull=True))
     node.request_manifest(NEW_IMAGE)
     node.pass_time(10)
 
-    node.finish_pull(NEW_IMAGE)
+    node.store_pulled_image(NEW_IMAGE)
 
     assert node.confirmation_age_s() == 10
 
 
-def test_a_pull_that_waits_for_a_locked_manifest_confirms_from_its_own_beginning(node: ResolvingNode) -> None:
-    node.store.locked = {NEW_IMAGE.digest}
-    node.begin_slow_pull(TAG, run_for_s=10)
+def test_a_pull_that_waits_for_another_pulls_download_confirms_from_its_own_beginning(node: ResolvingNode) -> None:
+    node.mark_manifest_as_downloading(NEW_IMAGE)
+    node.begin_slow_pull(TAG, image=None, run_for_s=10)  # requests no manifest
     node.pass_time(90)
 
     # Another pull finishes the download, so the pull of `TAG` never requests the manifest.
-    node.store.put_blob(NEW_IMAGE.manifest.content, [(TAG.registry, TAG.repository)], committed_at=node.clock.now)
+    pulled_from = [(TAG.registry, TAG.repository)]
+    node.store.put_blob(NEW_IMAGE.manifest.content, pulled_from, committed_at=node.clock.now)
 
-    node.finish_pull(NEW_IMAGE)
+    node.store_pulled_image(NEW_IMAGE)
 
     assert node.confirmation_age_s() == 10 + 90
 
@@ -104,7 +101,7 @@ def test_later_attempts_do_not_make_the_image_of_a_slow_pull_look_recent(
     So the later attempt does not prove that the registry still names this image.
     """
     # A slow pull begins.
-    node.store.locked = {OLD_IMAGE.digest}
+    node.mark_manifest_as_downloading(OLD_IMAGE)
     node.begin_slow_pull(TAG, requested_image, run_for_s=10)
 
     # It runs for 100 s in all, and the mirror must remember it despite a flood of requests.
@@ -112,17 +109,17 @@ def test_later_attempts_do_not_make_the_image_of_a_slow_pull_look_recent(
     node.pass_time(90)
 
     # A second attempt begins. The image that is stored a second later may be the result of either.
-    node.begin_attempt()
+    node.begin_pull()
     node.request_manifest(OLD_IMAGE)
-    node.clock.now += 1
-    node.finish_pull(OLD_IMAGE)
+    node.let_all_pulls_run(for_s=1)
+    node.store_pulled_image(OLD_IMAGE)
     assert node.confirmation_age_s() == 10 + 90 + 1
 
     # When the slow pull is over, the next attempt confirms the tag anew.
-    node.end_all_leases()  # ends even the lasting attempts
+    node.end_all_pulls()
     node.pass_time(1)
-    node.begin_attempt()
-    node.finish_pull(OLD_IMAGE)
+    node.begin_pull()
+    node.store_pulled_image(OLD_IMAGE)
     assert node.confirmation_age_s() == 0
 
 
@@ -130,7 +127,7 @@ def test_later_attempts_do_not_make_the_image_of_a_slow_pull_look_recent(
     ("slow_tag", "slow_image"),
     [
         pytest.param(TAG, OLD_IMAGE, id="of the old image"),
-        pytest.param(TAG, None, id="that hangs"),
+        pytest.param(TAG, None, id="that hangs before it requests a manifest"),
         pytest.param(OTHER_TAG, NEW_IMAGE, id="of the new image under another tag"),
     ],
 )
@@ -141,11 +138,11 @@ def test_an_earlier_slow_pull_does_not_make_a_new_image_look_old(
     node.pass_time(90)
 
     # A second pull gets the new image within 3 s, while the slow pull still runs.
-    node.begin_attempt(is_lasting=True)
+    node.begin_pull(keeps_running=True)
     node.request_manifest(NEW_IMAGE)
-    node.store.locked = {NEW_IMAGE.digest}
+    node.mark_manifest_as_downloading(NEW_IMAGE)
     node.pass_time(3)
 
-    node.finish_pull(NEW_IMAGE)
+    node.store_pulled_image(NEW_IMAGE)
 
     assert node.confirmation_age_s() == 3

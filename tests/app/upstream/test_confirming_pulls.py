@@ -8,13 +8,9 @@ may have moved during the download.
 The mirror never sees the registry's response, only that containerd stores the tag. But an import from an archive stores
 a tag too. So the mirror must find the pull, if any, that has led to the stored image.
 
-The node starts with `OLD_IMAGE` under `TAG`, never confirmed. A test plays containerd with these steps:
-
-    begin_attempt()          a pull of `TAG` begins, and goes to the registry
-    attempt_pull()           the same, but the registry gives no digest
-    request_manifest(image)  the pull has its digest, and begins to download
-    finish_pull(image)       containerd stores `TAG`, and so does `import_image`
-    pass_time(seconds)       ends each attempt that is not `is_lasting`, whereas `clock.now += 1` lets it run on
+The node starts with `OLD_IMAGE` under `TAG`, never confirmed, and all pulls and imports are of that tag. A test plays
+containerd: a pull begins, requests its manifest unless the node has it, and stores the image. A pull is over as soon as
+the test calls `pass_time`, unless it `keeps_running`.
 
 `test_confirming_parallel_pulls.py` has the cases with several pulls at once.
 """
@@ -25,12 +21,13 @@ from app.upstream.result import CheckResult
 from lab.images import TestImage
 from tests.app.upstream.check_results import GOT_401, GOT_404, GOT_DIGEST
 from tests.app.upstream.resolving_node import (
-    HOLDER_AGE_S,
+    HOLDERS_CONFIRMATION_AGE_S,
     NEW_IMAGE,
     OLD_IMAGE,
     TAG,
     MakeNode,
     ResolvingNode,
+    TagOutcome,
 )
 
 NEVER_CONFIRMED = None
@@ -45,21 +42,21 @@ def node(make_node: MakeNode) -> ResolvingNode:
 
 
 def test_a_running_pull_confirms_only_its_own_image_and_from_its_beginning(node: ResolvingNode) -> None:
-    node.begin_attempt(is_lasting=True)
+    node.begin_pull(keeps_running=True)
     node.request_manifest(NEW_IMAGE)
     node.pass_time(100)
 
     node.import_image(OLD_IMAGE)
     assert node.confirmation_age_s() is NEVER_CONFIRMED
 
-    node.finish_pull(NEW_IMAGE)
+    node.store_pulled_image(NEW_IMAGE)
     assert node.confirmation_age_s() == 100
 
 
 def test_a_later_import_does_not_renew_the_confirmation_by_a_pull(node: ResolvingNode) -> None:
-    node.begin_attempt()  # needs no download, since the node has the image
-    node.clock.now += 1
-    node.finish_pull(OLD_IMAGE)
+    node.begin_pull()  # needs no download, since the node has the image
+    node.let_all_pulls_run(for_s=1)
+    node.store_pulled_image(OLD_IMAGE)
     assert node.confirmation_age_s() == 1
 
     node.pass_time(100)
@@ -80,7 +77,7 @@ def test_an_import_after_a_failed_pull_confirms_nothing(
     node: ResolvingNode, result: CheckResult, image: TestImage
 ) -> None:
     node.upstream.result = result  # what the mirror finds when it checks the registry after the failed pull
-    node.attempt_pull()  # gets no digest
+    node.pull_with_registry_error()
     node.wait_until_kubelet_retries()
 
     node.import_image(image)
@@ -88,39 +85,38 @@ def test_an_import_after_a_failed_pull_confirms_nothing(
     assert node.confirmation_age_s() is NEVER_CONFIRMED
 
 
-def test_a_marked_import_is_not_mistaken_for_the_end_of_a_running_pull(node: ResolvingNode) -> None:
-    """An archive usually names its image in an annotation. No pull leaves that, so it *marks* an import."""
-    node.begin_attempt()
-    node.clock.now += 1
+def test_an_annotated_import_is_not_mistaken_for_the_end_of_a_running_pull(node: ResolvingNode) -> None:
+    """An archive usually names its image in an annotation. No pull leaves that, so it shows an import."""
+    node.begin_pull()
+    node.let_all_pulls_run(for_s=1)
 
-    node.import_image(OLD_IMAGE, is_marked=True)
+    node.import_image(OLD_IMAGE, has_import_annotation=True)
 
     assert node.confirmation_age_s() is NEVER_CONFIRMED
 
 
 # -- outages: the cluster takes the digest from a node that has the image (a holder), not from the registry --
-# The copy inherits the holder's confirmation, which is `HOLDER_AGE_S` old. Otherwise copying would rejuvenate an image.
-# `attempt_pull` returns "outage" if the cluster has resolved the tag in this way.
+# The copy inherits the holder's confirmation. Otherwise an old image would look recent whenever a node copies it.
 
 
 def test_a_pull_in_an_outage_inherits_the_confirmation_of_the_holder(node: ResolvingNode) -> None:
     """The pull requests no manifest, as when the node has the image already."""
-    node.upstream.go_down(TAG)
-    assert node.attempt_pull() == "outage"
+    node.upstream.begin_outage(found_by_pull_of=TAG)
+    assert node.pull_with_registry_error() is TagOutcome.RESOLVED_IN_OUTAGE
     node.pass_time(5)
 
-    node.finish_pull(OLD_IMAGE)
+    node.store_pulled_image(OLD_IMAGE)
 
-    assert node.confirmation_age_s() == HOLDER_AGE_S + 5
+    assert node.confirmation_age_s() == HOLDERS_CONFIRMATION_AGE_S + 5
 
 
 def test_a_download_in_an_outage_inherits_the_confirmation_of_the_holder(node: ResolvingNode) -> None:
     """Unlike the pull above, this one goes on to request the manifest, and still runs when the image is stored."""
-    node.upstream.go_down(TAG)
-    assert node.attempt_pull(is_lasting=True) == "outage"
+    node.upstream.begin_outage(found_by_pull_of=TAG)
+    assert node.pull_with_registry_error(keeps_running=True) is TagOutcome.RESOLVED_IN_OUTAGE
     node.request_manifest(OLD_IMAGE)
     node.pass_time(10)
 
-    node.finish_pull(OLD_IMAGE)
+    node.store_pulled_image(OLD_IMAGE)
 
-    assert node.confirmation_age_s() == HOLDER_AGE_S + 10
+    assert node.confirmation_age_s() == HOLDERS_CONFIRMATION_AGE_S + 10

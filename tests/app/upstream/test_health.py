@@ -31,7 +31,7 @@ from tests.app.upstream.check_results import (
 TAG = parse_image_name("a.test/app:v1")
 OTHER_TAG = parse_image_name("a.test/other:v1")
 MANIFEST = Key("a.test", "app", Digest.of(b"manifest"))
-#: In place of a name.
+#: Pass this in place of a name to ask about the whole registry.
 WHOLE_REGISTRY = None
 #: A check that hangs for this long is an outage by itself.
 LONG_HANG_S = 15
@@ -59,7 +59,7 @@ def _after_failed_pull(
     return health
 
 
-def _in_outage_at_15(name: Key = TAG, secret_id: str = ANONYMOUS) -> RegistryHealth:
+def _with_outage_since_15_s(name: Key = TAG, secret_id: str = ANONYMOUS) -> RegistryHealth:
     return _after_failed_pull(failed_checks_at=[5, 7, 9, 11, 13, 15], name=name, secret_id=secret_id)
 
 
@@ -120,7 +120,9 @@ def test_checks_without_a_result_prove_no_outage() -> None:
 # -- an outage is *slow* if its checks hang. Pulls may then skip the registry, where they would hang too --
 
 
-@pytest.mark.parametrize(("result", "is_outage"), [(GOT_5XX, False), (TIMED_OUT, True)])
+@pytest.mark.parametrize(
+    ("result", "is_outage"), [(GOT_5XX, False), (TIMED_OUT, True)], ids=["a late 503", "a timeout"]
+)
 def test_one_long_check_is_an_outage_only_after_a_timeout(result: CheckResult, is_outage: bool) -> None:
     """A timeout shows that the registry has failed all that time, while a late 503 shows only one moment."""
     health = _after_failed_pull()
@@ -133,7 +135,7 @@ def test_one_long_check_is_an_outage_only_after_a_timeout(result: CheckResult, i
 
 def test_an_outage_of_quick_errors_is_not_slow() -> None:
     """Such a registry keeps no pull waiting, so pulls should still ask the registry first."""
-    health = _in_outage_at_15()
+    health = _with_outage_since_15_s()
 
     assert health.has_outage(TAG, ANONYMOUS, now=16)
     assert not health.has_slow_outage(TAG, now=16)
@@ -157,6 +159,7 @@ def test_a_hanging_random_name_counts_for_other_tags_only_without_any_connection
 
 
 # -- a name is *suspect* if checks are failing, and the latest real pull has failed too --
+# An outage lets a pull skip the registry only if its name is suspect.
 
 
 def test_failed_checks_make_no_tag_suspect_without_a_failed_pull() -> None:
@@ -181,7 +184,7 @@ def test_a_failed_pull_makes_a_tag_suspect_only_for_some_minutes() -> None:
 
 
 def test_a_check_without_a_result_ends_no_outage() -> None:
-    health = _in_outage_at_15()
+    health = _with_outage_since_15_s()
 
     _record_check(health, NO_RESULT, at=16)
 
@@ -189,7 +192,7 @@ def test_a_check_without_a_result_ends_no_outage() -> None:
 
 
 def test_a_response_for_another_tag_leaves_only_the_failing_tag_in_the_outage() -> None:
-    health = _in_outage_at_15(TAG)
+    health = _with_outage_since_15_s(TAG)
 
     _record_check(health, GOT_401, at=16, name=OTHER_TAG)
 
@@ -201,7 +204,7 @@ def test_a_response_for_another_tag_leaves_only_the_failing_tag_in_the_outage() 
 
 
 def test_a_check_from_before_a_successful_pull_cannot_bring_the_outage_back() -> None:
-    health = _in_outage_at_15(OTHER_TAG)
+    health = _with_outage_since_15_s(OTHER_TAG)
 
     health.record_pull(TAG, began_at=17)
     _record_check(health, TIMED_OUT, at=16, lasting_s=LONG_HANG_S, name=OTHER_TAG)
@@ -211,7 +214,7 @@ def test_a_check_from_before_a_successful_pull_cannot_bring_the_outage_back() ->
 
 def test_a_successful_pull_from_before_the_failed_pull_ends_no_outage() -> None:
     """The mirror may hear of a pull's digest only when its download ends, long after the registry has responded."""
-    health = _in_outage_at_15()
+    health = _with_outage_since_15_s()
 
     health.record_pull(OTHER_TAG, began_at=-1)
 
@@ -235,7 +238,7 @@ def test_a_pull_whose_digest_arrives_late_no_longer_counts_as_failed() -> None:
 
 
 def test_an_outage_with_a_secret_covers_all_names_but_no_other_secret() -> None:
-    health = _in_outage_at_15(TAG, secret_id="a")
+    health = _with_outage_since_15_s(TAG, secret_id="a")
 
     assert health.has_outage(TAG, "a", now=16)
     assert health.has_outage(OTHER_TAG, "a", now=16)
@@ -247,7 +250,7 @@ def test_an_outage_with_a_secret_covers_all_names_but_no_other_secret() -> None:
 @pytest.mark.parametrize(("pause_s", "is_outage"), [(9.9, True), (10, False)])
 def test_an_outage_with_a_secret_expires_ten_seconds_after_its_last_check(pause_s: float, is_outage: bool) -> None:
     """Background checks have no secret, so nothing would notice the end of such an outage."""
-    health = _in_outage_at_15(secret_id="a")
+    health = _with_outage_since_15_s(secret_id="a")
 
     _record_check(health, GOT_5XX, at=15 + pause_s, secret_id="a")
 
@@ -257,7 +260,7 @@ def test_an_outage_with_a_secret_expires_ten_seconds_after_its_last_check(pause_
 @pytest.mark.parametrize(("refused_secret", "is_outage"), [("a", False), ("b", True), (ANONYMOUS, True)])
 def test_only_a_refusal_of_the_same_secret_ends_its_outage(refused_secret: str, is_outage: bool) -> None:
     """A registry that fails behind its login still refuses wrong secrets."""
-    health = _in_outage_at_15(secret_id="a")
+    health = _with_outage_since_15_s(secret_id="a")
 
     _record_check(health, GOT_401, at=16, secret_id=refused_secret)
 
@@ -272,7 +275,7 @@ def test_two_seconds_of_failures_with_a_secret_are_not_reported_as_an_outage() -
 
 def test_an_outage_with_a_secret_is_reported_for_a_limited_time() -> None:
     """The report is for the mirror's status, which should show the outage until the kubelet's next attempt."""
-    health = _in_outage_at_15(secret_id="a")
+    health = _with_outage_since_15_s(secret_id="a")
     assert health.outage_report(now=15 + ATTEMPT_TTL_S - 1) == CheckReport(GOT_5XX)
     assert health.outage_report(now=15 + ATTEMPT_TTL_S) is None
 

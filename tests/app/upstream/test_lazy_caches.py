@@ -113,7 +113,7 @@ def test_the_rule_does_not_apply_in_an_air_gap(node: NodeBehindCache) -> None:
 def test_the_rule_does_not_apply_while_the_registry_is_down(node: NodeBehindCache) -> None:
     node.fail_attempt_as_behind_a_lazy_cache()
 
-    node.upstream.go_down(TAG)
+    node.upstream.begin_outage(found_by_pull_of=TAG)
 
     _assert_manifest_is_served(node)
 

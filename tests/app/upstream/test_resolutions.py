@@ -1,6 +1,11 @@
-"""An immutable tag goes back to the registry if the image that the cluster has resolved it to is incomplete.
+"""Tests that an immutable tag goes back to the registry if the cluster's image for it is incomplete.
 
-This file is about an *index*, which lists one manifest for each platform. See also `test_rule_immutable.py`.
+The mirror (Rykte on this node) resolves a tag that matches `--immutable-tags` with the digest that some node has, and
+does not ask the registry. If no node has a part of that image, each retry would get the same digest, and fail at the
+same part. So the mirror leaves the next pull to the registry.
+
+Here the digest is that of an *index*, which lists one manifest for each platform. `test_rule_immutable.py` has the
+images with a single manifest.
 """
 
 import pytest
@@ -8,31 +13,44 @@ import pytest
 from app.source import HolderCounts
 from app.upstream.decision import TagAction
 from lab.images import TestImage, build_image, build_index
-from tests.app.upstream.resolving_node import ALL_TAGS, HOLDER_AGE_S, TAG, MakeNode
+from tests.app.upstream.resolving_node import (
+    ALL_TAGS,
+    HOLDERS_CONFIRMATION_AGE_S,
+    TAG,
+    MakeNode,
+    ResolvingNode,
+    TagOutcome,
+)
 
 AMD64 = build_image([b"amd64"], platform="linux/amd64")
 ARM64 = build_image([b"arm64"], platform="linux/arm64")
 INDEX = build_index({"linux/amd64": AMD64, "linux/arm64": ARM64})
 
 
-@pytest.mark.parametrize(
-    ("missing", "next_resolver"),
-    [
-        pytest.param(ARM64, "registry", id="the index lists it"),
-        pytest.param(build_image([b"unrelated"]), "immutable", id="it belongs to another image"),
-    ],
-)
-def test_a_second_platform_of_the_index_is_missing(make_node: MakeNode, missing: TestImage, next_resolver: str) -> None:
-    """`ctr` requests the manifests of all platforms. Here the one that no node has comes second."""
-    node = make_node(immutable=ALL_TAGS)
-
-    # The cluster resolves the tag to the index, and delivers the index and its first manifest.
-    node.create_lease()
-    node.rule.record_resolution(TAG, TagAction.RESOLVE_IMMUTABLE, INDEX.digest, HOLDER_AGE_S, HolderCounts())
+def _begin_pull_that_gets_the_index_from_the_cluster(node: ResolvingNode) -> None:
+    node.create_lease()  # containerd's sign that a pull is running
+    node.rule.record_resolution(
+        TAG, TagAction.RESOLVE_IMMUTABLE, INDEX.digest, HOLDERS_CONFIRMATION_AGE_S, HolderCounts()
+    )
     node.request_manifest(INDEX)
     node.store.put_blob(INDEX.top.content)
+
+
+@pytest.mark.parametrize(
+    ("missing", "next_outcome"),
+    [
+        pytest.param(ARM64, TagOutcome.LEFT_TO_REGISTRY, id="the index lists it"),
+        pytest.param(build_image([b"unrelated"]), TagOutcome.RESOLVED_AS_IMMUTABLE, id="it belongs to another image"),
+    ],
+)
+def test_a_second_platform_of_the_index_is_missing(
+    make_node: MakeNode, missing: TestImage, next_outcome: TagOutcome
+) -> None:
+    """`ctr` requests the manifests of all platforms. Here the one that no node has comes second."""
+    node = make_node(immutable=ALL_TAGS)
+    _begin_pull_that_gets_the_index_from_the_cluster(node)
     node.request_manifest(AMD64)
 
-    node.miss_manifest(missing)
+    node.request_missing_manifest(missing)
 
-    assert node.begin_attempt() == next_resolver  # "immutable" if the cluster resolves the tag again
+    assert node.begin_pull() is next_outcome

@@ -64,7 +64,10 @@ def test_a_401_says_whether_another_host_is_down(other: CheckReport, has_failing
 
 
 def test_the_hosts_count_as_blocked_only_if_all_of_them_are() -> None:
-    """While all hosts are blocked, later checks get a short time limit. That would be too short for a busy cache."""
+    """A blocked host accepts no connection, whereas a busy one accepts it and then hangs.
+
+    While all hosts are blocked, later checks get a short time limit. That would be too short for a busy cache.
+    """
     busy = _report_of("net/http: timeout awaiting response headers")
     blocked = _report_of("dial tcp 192.0.2.1:443: i/o timeout")
 

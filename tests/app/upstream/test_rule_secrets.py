@@ -1,11 +1,12 @@
 """Tests for when `TagRule` asks for a pod's pull secret, to find an outage that begins only after the login.
 
-If a pull gets no digest from the registry, containerd comes back to the mirror (Rykte on this node), at `Entry.LAST` of
-its hosts.toml. The mirror then *checks* the registry, at first without a secret. But a registry whose storage is down
-may still respond 401 to strangers. So the mirror asks containerd for the pod's secret, and checks again.
+containerd asks the mirror (Rykte on this node) before the registry, at `Entry.PLAIN` or `Entry.SINGLE` of its
+hosts.toml. If the registry gives no digest, containerd comes back, at `Entry.LAST`. The mirror then *checks* the
+registry, at first without a secret. But a registry whose storage is down may still respond 401 to strangers. So the
+mirror asks containerd for the pod's secret, and checks again. In an outage, it resolves the tag from the nodes' images.
 
-`node.attempt_pull()` plays such a pull, and returns "outage" if the cluster resolves the tag in the registry's place,
-or else "registry". A check gets the result that `upstream.logins` has for its password, or else `upstream.result`.
+The node has `TAG`, which a test pulls by default. A check gets the result that `upstream.result_by_password` has for
+its password, or else `upstream.result`.
 """
 
 import pytest
@@ -21,10 +22,11 @@ from tests.app.upstream.check_results import GOT_5XX, GOT_401, GOT_404, GOT_429,
 from tests.app.upstream.resolving_node import (
     NO_PASSWORD,
     TAG,
-    UNHELD_TAG,
+    TAG_ON_NO_NODE,
     MakeNode,
     Pod,
     ResolvingNode,
+    TagOutcome,
 )
 
 OTHER_NODES_MIRROR = "10.0.0.2:7950"
@@ -36,11 +38,11 @@ def test_an_outage_behind_the_login_helps_only_pods_with_a_valid_secret(
 ) -> None:
     node = make_node()
     node.upstream.result = result_without_secret
-    node.upstream.logins["right"] = TIMED_OUT
+    node.upstream.result_by_password["right"] = TIMED_OUT
 
-    assert node.attempt_pull(pod=Pod("right")) == "outage"
-    assert node.attempt_pull(pod=Pod("wrong")) == "registry"
-    assert node.attempt_pull(pod=Pod(NO_PASSWORD)) == "registry"
+    assert node.pull_with_registry_error(pod=Pod(password="right")) is TagOutcome.RESOLVED_IN_OUTAGE
+    assert node.pull_with_registry_error(pod=Pod(password="wrong")) is TagOutcome.LEFT_TO_REGISTRY
+    assert node.pull_with_registry_error(pod=Pod(password=NO_PASSWORD)) is TagOutcome.LEFT_TO_REGISTRY
     assert node.upstream.registries.summary() == {"docker.io": "down"}
 
 
@@ -49,63 +51,70 @@ def _assert_401_leads_to_no_request_for_secret(
 ) -> None:
     node.upstream.result = GOT_401
 
-    assert node.request_tag(tag, entry, pod) == "registry"
+    assert node.request_tag(tag, entry, pod) is TagOutcome.LEFT_TO_REGISTRY
     assert not pod.was_asked
 
 
 def test_no_secret_is_requested_if_the_operator_has_turned_that_off(make_node: MakeNode) -> None:
     node = make_node(checks_with_secret=False)
 
-    _assert_401_leads_to_no_request_for_secret(node, Pod("right"))
+    _assert_401_leads_to_no_request_for_secret(node, Pod(password="right"))
 
 
 @pytest.mark.parametrize("address", [OTHER_NODES_MIRROR, ""], ids=["another node", "unknown address"])
 def test_no_secret_is_requested_unless_containerd_has_come_over_loopback(make_node: MakeNode, address: str) -> None:
     """On any other way, the secret could leave the node."""
-    _assert_401_leads_to_no_request_for_secret(make_node(), Pod("right", mirror_address=address))
+    node = make_node()
+
+    _assert_401_leads_to_no_request_for_secret(node, Pod(password="right", mirror_address=address))
 
 
 @pytest.mark.parametrize("entry", [Entry.PLAIN, Entry.SINGLE])
 def test_no_secret_is_requested_before_the_pull_has_been_at_the_registry(make_node: MakeNode, entry: Entry) -> None:
-    _assert_401_leads_to_no_request_for_secret(make_node(), Pod("right"), entry=entry)
+    node = make_node()
+
+    _assert_401_leads_to_no_request_for_secret(node, Pod(password="right"), entry=entry)
 
 
 def test_no_secret_is_requested_for_a_tag_that_no_node_has(make_node: MakeNode) -> None:
     """Even in an outage, the cluster could not help this pod."""
-    _assert_401_leads_to_no_request_for_secret(make_node(), Pod("right"), tag=UNHELD_TAG)
+    node = make_node()
+
+    _assert_401_leads_to_no_request_for_secret(node, Pod(password="right"), tag=TAG_ON_NO_NODE)
 
 
 def test_a_request_that_runs_out_of_time_is_left_to_the_registry(make_node: MakeNode) -> None:
     """A 5xx proves an outage only if repeated checks fail for 10 s. Here the secret comes too late for that."""
     node = make_node()
     node.upstream.result = GOT_401
-    node.upstream.logins["right"] = GOT_5XX
+    node.upstream.result_by_password["right"] = GOT_5XX
 
     class SlowPod(Pod):
         def ask_for_secret(self) -> PullSecret:
-            node.clock.now += MAX_WAIT_S
+            node.clock.now += MAX_WAIT_S  # all the time that a request may wait for its checks
             return super().ask_for_secret()
 
-    assert node.attempt_pull(pod=SlowPod("right")) == "registry"
-    assert node.upstream.passwords == ["right"]  # the check was not repeated
+    assert node.pull_with_registry_error(pod=SlowPod(password="right")) is TagOutcome.LEFT_TO_REGISTRY
+    assert node.upstream.checked_passwords == ["right"]  # the check was not repeated
 
 
 @pytest.mark.parametrize(
-    ("address", "expected_cause"), [(MIRROR_ADDRESS, "401 Unauthorized"), (OTHER_NODES_MIRROR, "")]
+    ("address", "expected_cause"),
+    [
+        pytest.param(MIRROR_ADDRESS, "401 Unauthorized", id="over loopback, so with the secret"),
+        pytest.param(OTHER_NODES_MIRROR, "", id="from another node, so without the secret"),
+    ],
 )
-@pytest.mark.parametrize("tag", [TAG, UNHELD_TAG], ids=["held", "not held"])
+@pytest.mark.parametrize("tag", [TAG, TAG_ON_NO_NODE], ids=["the node has the tag", "no node has it"])
 def test_a_401_is_named_as_the_cause_only_if_the_check_had_the_secret(
     make_node: MakeNode, tag: Key, address: str, expected_cause: str
 ) -> None:
-    """The cause appears in the pod's events. A check without the pod's secret may get a 401 that the pod never got.
-
-    The mirror can't ask for the secret at another node's address.
-    """
+    """The cause appears in the pod's events. A check without the pod's secret may get a 401 that the pod never got."""
     node = make_node()
     node.upstream.result = GOT_401
     node.upstream.error = "401 Unauthorized"
     query = Query(Kind.MANIFEST, tag, begins_pull=True, entry=Entry.LAST, containerd_major=2)
 
-    _action, cause = node.rule.choose(query, Pod("wrong", mirror_address=address))
+    _action, cause = node.rule.choose(query, Pod(password="wrong", mirror_address=address))
 
     assert cause == expected_cause

@@ -30,6 +30,8 @@ from tests.app.upstream.check_results import (
 
 #: Long enough for a pull without a digest to get its check.
 UNTIL_CHECK_S = CHECK_DELAY_S + 1
+#: The ID of the lease that belongs to the pull under test.
+OWN_LEASE = "own"
 
 
 class WatchingNode(PullingNode):
@@ -41,12 +43,12 @@ class WatchingNode(PullingNode):
         self.registries = self.upstream.registries
         self.watcher = PullWatcher(self.registries, self.clock)
 
-    def begin_pull_at_registry(self, lease: str | None = "own", *, has_holder: bool = True) -> None:
-        """Begin a pull with this lease, and let the mirror decline it. A *holder* is a node that has the tag."""
+    def begin_pull_at_registry(self, lease: str | None = OWN_LEASE, *, has_holder: bool = True) -> None:
+        """Begin a pull whose lease has this ID, and let the mirror decline it. A *holder* is a node with the tag."""
         self.watcher.record_decline(self.resolve(TAG, lease), has_holder=has_holder)
 
     def add_digest_to_lease(self) -> None:
-        self.add_to_lease("own", IMAGE.digest)
+        self.add_to_lease(OWN_LEASE, IMAGE.digest)
 
     def let_another_pull_download_manifest(self) -> None:
         """A pull that waits for this download keeps an empty lease, although it has its digest."""
@@ -106,7 +108,7 @@ def test_a_pull_that_only_waits_for_downloads_causes_no_check(
     assert node.registry_status() == "up"
 
 
-@pytest.mark.parametrize("lease", ["own", None], ids=["with a lease", "without a lease"])
+@pytest.mark.parametrize("lease", [OWN_LEASE, None], ids=["with a lease", "without a lease"])
 def test_a_pull_that_ends_without_a_digest_causes_exactly_one_check(node: WatchingNode, lease: str | None) -> None:
     node.upstream.result = GOT_401
     node.begin_pull_at_registry(lease=lease)
@@ -117,7 +119,7 @@ def test_a_pull_that_ends_without_a_digest_causes_exactly_one_check(node: Watchi
     assert node.upstream.checked == [TAG]
 
 
-@pytest.mark.parametrize("has_holder", [True, False])
+@pytest.mark.parametrize("has_holder", [True, False], ids=["some node has the tag", "no node has it"])
 def test_a_pull_that_hangs_causes_a_check_after_a_delay(node: WatchingNode, has_holder: bool) -> None:
     """containerd 1.x never comes back to the mirror from a registry that hangs."""
     node.upstream.result = TIMED_OUT
@@ -162,13 +164,13 @@ def test_a_refused_secret_causes_no_check_if_the_next_secret_works(node: Watchin
 
 def test_a_pull_that_the_cluster_has_resolved_does_not_end_the_outage(node: WatchingNode) -> None:
     node.begin_pull_at_registry()
-    node.upstream.go_down(TAG)
+    node.upstream.begin_outage(found_by_pull_of=TAG)
 
     node.resolve_tag_from_cluster()
     node.store_image()
     node.end_pulls_and_run_watcher()
 
-    assert node.registry_status() == "unreachable"
+    assert node.registry_status() == "unreachable"  # still down, and no pull has ever worked there
 
 
 def test_a_pull_that_hangs_on_a_busy_node(node: WatchingNode) -> None:

@@ -1,0 +1,94 @@
+"""Tests for what `TagRule` learns about a registry from the pulls that it has left to that registry.
+
+The mirror (Rykte on this node) never sees the registry's response to a pull. If containerd then stores the image, the
+registry is up. If the pull still has no digest after 5 s, the mirror *checks* the registry in the background: it lets
+containerd ask again, to see the error.
+
+The node has `OLD_IMAGE` under `TAG`, and lacks `NEW_IMAGE`. `node.upstream.checked` lists the checked names. containerd
+holds a *lease* for each pull, from which the mirror sees that the pull is running, and which manifest it downloads.
+"""
+
+from dataclasses import replace
+
+import pytest
+
+from app.oci.key import Key
+from app.source import Kind, Query
+from lab.images import TestImage
+from tests.app.upstream.resolving_node import (
+    NEW_IMAGE,
+    OLD_IMAGE,
+    TAG,
+    TAG_ON_NO_NODE,
+    MakeNode,
+    ResolvingNode,
+)
+
+#: Twice the 5 s after which a pull without a digest gets its check.
+LONG_ENOUGH_FOR_A_CHECK_S = 10
+
+
+def _begin_pull_that_the_rule_misses(node: ResolvingNode, image: TestImage) -> None:
+    """Begin a pull of `TAG`, and tell only the node's table of pulls about its request, but not `node.rule`."""
+    node.create_lease(image, keeps_running=True)
+    node.pulls.record_request(Query(Kind.MANIFEST, TAG, begins_pull=True))
+
+
+def test_an_unwatched_pull_counts(make_node: MakeNode) -> None:
+    """A stored image shows that its registry is up, even if the mirror has not followed the pull from its beginning.
+
+    That can happen on a busy node, and an outage would otherwise outlast this successful pull.
+    """
+    node = make_node()
+    _begin_pull_that_the_rule_misses(node, NEW_IMAGE)
+    node.pass_time(LONG_ENOUGH_FOR_A_CHECK_S)
+    assert node.upstream.registries.summary() == {}
+
+    node.store_pulled_image(NEW_IMAGE)
+
+    assert node.upstream.registries.summary() == {TAG.registry: "up"}
+
+
+@pytest.mark.parametrize(
+    ("is_open", "checked"),
+    [pytest.param(False, [TAG, TAG_ON_NO_NODE], id="with a token"), pytest.param(True, [TAG], id="open")],
+)
+def test_an_open_mirror_checks_only_tags_that_some_node_has(
+    make_node: MakeNode, is_open: bool, checked: list[Key]
+) -> None:
+    """An open mirror needs no token, so any client could otherwise make containerd send requests to any host."""
+    node = make_node(is_open=is_open)
+
+    node.pull_with_registry_error(TAG)
+    node.pull_with_registry_error(TAG_ON_NO_NODE)
+    node.pass_time(LONG_ENOUGH_FOR_A_CHECK_S)
+
+    assert node.upstream.checked == checked
+
+
+def _leave_pull_by_digest_to_registry(node: ResolvingNode, image: TestImage) -> None:
+    """Begin a pull of `nginx@sha256:…`, and tell the rule that the mirror has sent it on to the registry."""
+    query = Query(Kind.MANIFEST, replace(TAG, reference=image.digest), begins_pull=True)
+    node.create_lease(keeps_running=True)
+    node.pulls.record_request(query)
+    node.rule.record_decline(query)
+
+
+@pytest.mark.parametrize(
+    ("image", "is_checked"),
+    [
+        pytest.param(OLD_IMAGE, False, id="the node has the manifest"),
+        pytest.param(NEW_IMAGE, True, id="the node lacks the manifest"),
+    ],
+)
+def test_a_pull_by_digest_causes_a_check_only_if_its_manifest_is_missing(
+    make_node: MakeNode, image: TestImage, is_checked: bool
+) -> None:
+    """A pull whose manifest is on the node makes no further request, so it would look failed although it works."""
+    node = make_node()
+
+    _leave_pull_by_digest_to_registry(node, image)
+    node.pass_time(LONG_ENOUGH_FOR_A_CHECK_S)
+
+    has_made_check = node.upstream.checked != []
+    assert has_made_check is is_checked
