@@ -25,7 +25,9 @@ from app.herd.settings import (
     SETTLE_INTERVAL_S,
 )
 from app.oci.key import Digest
+from app.pulls.record import Pull
 from lab.fakes.peers import REGISTRY
+from lab.images import TestImage
 from tests.app.herd.growing_file import GrowingFile
 from tests.app.herd.network import Network
 from tests.app.herd.node_with_roots import DirectoryWithoutHolders, NodeWithRoots
@@ -96,6 +98,13 @@ class ReportingNode(NodeWithRoots):
         except Empty:
             pytest.fail(f"waited in vain for {awaited}; the reporter has these downloads: {self.reporter.downloads}")
 
+    def wait_for_next_report(self) -> None:
+        self.next_report()
+
+    def next_report_withdraws_download(self) -> bool:
+        """Take the next report. Return whether it tells the coordinator to send no more nodes here for the blob."""
+        return self.next_report().ended
+
     def skip_to_report_of_end(self) -> Report:
         while True:
             report = self.next_report("the report that a download has ended")
@@ -108,6 +117,33 @@ class ReportingNode(NodeWithRoots):
     def promises(self, digest: Digest) -> bool:
         """Return whether this node tells a coordinator that it has the blob or is going to download it."""
         return self.answer_as_root(digest).is_pulled
+
+    def begin_slow_pull_as_root(self, image: TestImage, *, is_first_root: bool) -> Pull:
+        """Begin a pull in which this node downloads the image for all others, and is too slow at that."""
+        pull = self.begin_pull(image)
+        self.roots.set_root(pull, "n1", is_first=is_first_root)
+        self.paces.record_registry_download(pull, is_slow=True)
+        return pull
+
+    def add_child(self, node_name: str, *, copying: Digest) -> None:
+        self.reporter.children.append((node_name, copying))
+
+    def begin_copy_with_first_bytes(self, *, parent: str, levels: Level) -> None:
+        """Let `file` get its first megabyte from another node, and wait until the reporter has seen that."""
+        self.file.grow(MB)
+        self.track_copy(DIGEST, parent=parent, levels=levels)
+        let_reporter_run()
+
+    def report_progress(self, *, coordinator_replies: ReportReply) -> None:
+        """Let `file` grow until its next report is due, and wait until the reporter has handled that."""
+        self.coordinator.reply = coordinator_replies
+        self.clock.now += 2  # longer than the interval between two reports
+        self.file.grow(1000)
+        let_reporter_look_at(self.file)
+
+    def is_sharing(self, digest: Digest) -> bool:
+        """Return whether this node still reports the download, so that other nodes can copy it."""
+        return digest in self.reporter.downloads
 
     @property
     def awaiting_registry(self) -> set[Digest]:

@@ -1,12 +1,13 @@
-"""Tests for how a slow node stops sharing its download, so that it does not delay the nodes that depend on it.
+"""Tests for how a slow root hands its role over, so that it does not delay all other nodes.
 
-In a rollout, one node, the image's *root*, downloads from the registry, and its *children* copy the growing files. Each
-node reports its downloads to a *coordinator*, which sends other nodes to it. A node that steps down reports its
-download as `ended`, and drops it from `node.reporter.downloads`, although containerd goes on.
+In a rollout, one node, the image's *root*, downloads from the registry, and its *children* copy the growing files. So
+no node is faster than the root. Each node reports its downloads to a *coordinator*, which sends other nodes to it. A
+root also *promises* the layers that it has not begun yet, so that other nodes wait for them.
 
-The node under test is "n1". The test plays containerd with a fake clock, and `node.file` is an empty download of
-`CONTENT`. `node.track_registry_download` begins the reports about it, and so does `node.track_copy` for a download
-from another node, the *parent*.
+A slow root makes a child the new root, and withdraws its download from the coordinator. Its containerd goes on, but
+only for itself. `test_step_down_gates.py` has the other role from which a slow node steps down.
+
+The node under test is "n1", and the test plays its containerd, which is downloading the first of two layers.
 """
 
 from collections.abc import Iterator
@@ -14,10 +15,12 @@ from pathlib import Path
 
 import pytest
 
-from app.herd.members import CELL_GATE_LEVELS, Level
-from app.herd.messages import ReportReply
 from lab.images import build_image
-from tests.app.herd.reporting_node import CONTENT, DIGEST, MB, ReportingNode, let_reporter_look_at, let_reporter_run
+from tests.app.herd.reporting_node import CONTENT, DIGEST, ReportingNode
+
+IMAGE = build_image([CONTENT, b"next layer"])
+FIRST_LAYER = DIGEST
+SECOND_LAYER = IMAGE.layers[1].digest
 
 
 @pytest.fixture
@@ -27,80 +30,41 @@ def node(tmp_path: Path) -> Iterator[ReportingNode]:
     node.stop()
 
 
-# -- slow roots --
-# A slow root would delay all nodes, so it hands its role over to a child. Only an image's first root does so: if the
-# next one is slow too, the registry is probably the cause. A root *promises* the layers that it is going to download,
-# so that other nodes wait for them.
-
-TWO_LAYERS = build_image([CONTENT, b"next layer"])
+def _download_first_layer(node: ReportingNode) -> None:
+    node.track_registry_download(FIRST_LAYER)
+    node.wait_for_next_report()  # before each report, the node decides whether it hands over
 
 
-def _download_slowly_as_root(node: ReportingNode, *, is_first_root: bool, has_child: bool) -> str:
-    """Download the first of `TWO_LAYERS` until its first report. Return the image's root after that."""
-    pull = node.begin_pull(TWO_LAYERS)
-    node.roots.set_root(pull, "n1", is_first=is_first_root)
-    node.paces.record_registry_download(pull, is_slow=True)
-    if has_child:
-        node.reporter.children.append(("n2", DIGEST))
-    node.track_registry_download(DIGEST)
-    node.next_report()
-    return node.roots.root_of(pull)
+def test_a_slow_root_hands_over_to_its_child(node: ReportingNode) -> None:
+    pull = node.begin_slow_pull_as_root(IMAGE, is_first_root=True)
+    node.add_child("n2", copying=FIRST_LAYER)
+
+    _download_first_layer(node)
+
+    assert node.roots.root_of(pull) == "n2"
+    assert not node.promises(SECOND_LAYER)
+    assert node.next_report_withdraws_download()
+
+    # If the slow node now copies the layer from the new root, it must not pass that copy on either.
+    node.track_copy(FIRST_LAYER, parent="n2")
+    assert node.next_report_withdraws_download()
 
 
-def test_a_slow_first_root_hands_over_to_its_child(node: ReportingNode) -> None:
-    root = _download_slowly_as_root(node, is_first_root=True, has_child=True)
+def test_a_slow_root_stays_if_it_has_already_replaced_another_root(node: ReportingNode) -> None:
+    """If the image's second root is slow too, the registry is probably the cause, and a third would be no faster."""
+    pull = node.begin_slow_pull_as_root(IMAGE, is_first_root=False)
+    node.add_child("n2", copying=FIRST_LAYER)
 
-    assert root == "n2"
-    assert not node.promises(TWO_LAYERS.layers[1].digest)
-    assert node.next_report().ended
+    _download_first_layer(node)
 
-    node.track_copy(DIGEST, parent="n2")  # the slow node must not pass this copy on either
-    assert node.next_report().ended
-
-
-@pytest.mark.parametrize(
-    ("is_first_root", "has_child"),
-    [pytest.param(False, True, id="not the first root"), pytest.param(True, False, id="no child")],
-)
-def test_a_slow_root_stays_unless_first_and_with_a_child(
-    node: ReportingNode, is_first_root: bool, has_child: bool
-) -> None:
-    root = _download_slowly_as_root(node, is_first_root=is_first_root, has_child=has_child)
-
-    assert root == "n1"
-    assert node.promises(TWO_LAYERS.layers[1].digest)
+    assert node.roots.root_of(pull) == "n1"
+    assert node.promises(SECOND_LAYER)
 
 
-# -- slow gates --
-# A large cluster is divided into groups of nodes, the *cells*, each with coordinators of its own. One node, the *gate*,
-# brings a blob into its cell. `levels` says which coordinators get a download's reports, and a gate reports to both.
+def test_a_slow_root_stays_if_it_has_no_child_to_take_over(node: ReportingNode) -> None:
+    pull = node.begin_slow_pull_as_root(IMAGE, is_first_root=True)
 
+    _download_first_layer(node)
 
-FAR_BEHIND = ReportReply(is_far_behind=True)
-KEEPS_UP = ReportReply(is_far_behind=False)
-
-
-@pytest.mark.parametrize(
-    ("levels", "replies", "is_still_shared"),
-    [
-        pytest.param(CELL_GATE_LEVELS, [FAR_BEHIND] * 2, False, id="a gate, twice in a row"),
-        pytest.param(CELL_GATE_LEVELS, [FAR_BEHIND, KEEPS_UP] * 2, True, id="a gate, now and then"),
-        pytest.param(Level.CELL, [FAR_BEHIND] * 3, True, id="a node in a cell"),
-        pytest.param(Level.CLUSTER, [FAR_BEHIND] * 3, True, id="a node in a cluster without cells"),
-    ],
-)
-def test_only_a_gate_far_behind_twice_in_a_row_stops_sharing(
-    node: ReportingNode, levels: Level, replies: list[ReportReply], is_still_shared: bool
-) -> None:
-    """A whole cell gets only its gate's speed. The coordinator's reply says if a node is far behind its parent."""
-    node.file.grow(MB)
-    node.track_copy(DIGEST, parent="n2", levels=levels)
-    let_reporter_run()
-
-    for reply in *replies, KEEPS_UP, KEEPS_UP:  # the last two rounds give the node time to act
-        node.coordinator.reply = reply
-        node.clock.now += 2  # the next report is due
-        node.file.grow(1000)
-        let_reporter_look_at(node.file)
-
-    assert (DIGEST in node.reporter.downloads) is is_still_shared
+    assert node.roots.root_of(pull) == "n1"
+    assert node.promises(SECOND_LAYER)
