@@ -4,8 +4,9 @@ In a rollout, one node, the image's *root*, downloads from the registry, and its
 no node is faster than the root. Each node reports its downloads to a *coordinator*, which sends other nodes to it. A
 root also *promises* the layers that it has not begun yet, so that other nodes wait for them.
 
-A slow root makes a child the new root, and withdraws its download from the coordinator. Its containerd goes on, but
-only for itself. `test_step_down_gates.py` has the other role from which a slow node steps down.
+A slow root withdraws its download from the coordinator, which then chooses another node. The slow node takes its child
+for the new root, but tells nobody. Its containerd goes on, but only for itself. `test_step_down_gates.py` has the other
+role from which a slow node steps down.
 
 The node under test is "n1", and the test plays its containerd, which is downloading the first of two layers.
 """

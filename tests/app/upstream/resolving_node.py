@@ -53,7 +53,7 @@ class TagOutcome(Enum):
     # The mirror responds with a digest that some node of the cluster has.
     RESOLVED_IN_OUTAGE = "outage"
     RESOLVED_AS_IMMUTABLE = "immutable"  # because of `--immutable-tags`
-    RESOLVED_AS_STALE = "stale"  # because of `--stale-tags`
+    RESOLVED_AS_STALE = "stale"  # because of `--stale-tags`, or for an immutable tag whose image is incomplete
 
 
 @dataclass

@@ -7,6 +7,8 @@ private one that it may not have. The mirror (Rykte on this node) lets the clust
     RESOLVE_IMMUTABLE  the tag matches `--immutable-tags`, so it never moves
     RESOLVE_STALE      the tag matches `--stale-tags`, so the retry of a failed pull may get an old image
 
+An immutable tag counts as a stale one for a while if the cluster lacks a part of its image.
+
 The inputs are a `TagRequest`, and after a check also its `CheckFacts`. Each test collects all inputs that lead to some
 action, and asserts what they have in common.
 """

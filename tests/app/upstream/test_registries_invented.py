@@ -78,7 +78,10 @@ def test_too_many_results_in_all_evict_the_largest_registry_and_not_the_oldest(u
 
 
 def test_a_failing_registry_is_shown_as_down_only_if_the_node_has_one_of_its_images(upstream: FakeUpstream) -> None:
-    """The operator sees "down" for a registry that exists, and only "unreachable" for one that may be invented."""
+    """The operator sees "down" for a registry that exists, and only "unreachable" for one that may be invented.
+
+    Neither registry here has ever responded, and no peer has its tag. Either would show that it exists, too.
+    """
     upstream.registries.store.put_image("a.test/other:v1", build_image([b"layer"]))
 
     upstream.begin_outage(found_by_pull_of=parse_image_name("a.test/app:v1"))

@@ -84,7 +84,10 @@ def _leave_pull_by_digest_to_registry(node: ResolvingNode, image: TestImage) -> 
 def test_a_pull_by_digest_causes_a_check_only_if_its_manifest_is_missing(
     make_node: MakeNode, image: TestImage, is_checked: bool
 ) -> None:
-    """A pull whose manifest is on the node makes no further request, so it would look failed although it works."""
+    """With the manifest on the node, the mirror declines only because of `--strict-registry`. No check changes that.
+
+    Such a pull also makes no further request, so it would look failed although it works.
+    """
     node = make_node()
 
     _leave_pull_by_digest_to_registry(node, image)

@@ -1,9 +1,11 @@
 """Tests for when `TagRule` asks for a pod's pull secret, to find an outage that begins only after the login.
 
-containerd asks the mirror (Rykte on this node) before the registry, at `Entry.PLAIN` or `Entry.SINGLE` of its
-hosts.toml. If the registry gives no digest, containerd comes back, at `Entry.LAST`. The mirror then *checks* the
-registry, at first without a secret. But a registry whose storage is down may still respond 401 to strangers. So the
-mirror asks containerd for the pod's secret, and checks again. In an outage, it resolves the tag from the nodes' images.
+containerd asks the mirror (Rykte on this node) before the registry, at `Entry.PLAIN` of its hosts.toml. If the registry
+gives no digest, containerd comes back, at `Entry.LAST`. (On a node with only `Entry.SINGLE`, it never comes back.)
+
+The mirror then *checks* the registry, at first without a secret. But a registry whose storage is down may still respond
+401 to strangers. So the mirror asks containerd for the pod's secret, and checks again. In an outage, it resolves the
+tag from the nodes' images.
 
 The node has `TAG`, which a test pulls by default. A check gets the result that `upstream.result_by_password` has for
 its password, or else `upstream.result`.
