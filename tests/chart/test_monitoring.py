@@ -145,7 +145,7 @@ def wait_count_series(outcome: Outcome) -> list[dict[str, str]]:
     """Return each mirror's counts of waits in promtool's notation: `_` is no sample, and `7x60` repeats 7 60 times."""
     wait_count_line = re.compile(r"^(rykte_herd_wait_seconds_count{.*)} (\S+)", re.MULTILINE)
     samples_by_series: dict[str, list[str]] = {}
-    for (at_s, node), documents in outcome.inspected.items():
+    for (at_s, node), documents in outcome.mirror_views.items():
         for name_and_labels, count in wait_count_line.findall(documents["metrics"]):
             series = f'{name_and_labels},job="rykte",instance="{node}"}}'
             samples = samples_by_series.setdefault(series, ["_"] * len(SCRAPES_S))

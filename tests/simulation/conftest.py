@@ -1,4 +1,4 @@
-"""Fixtures for the simulation of pulls. `lab/simulation/pulls/scenario.py` describes what goes in and comes out."""
+"""Fixtures for the simulation of pulls. `lab/simulation/pulls/scenario/` describes what goes in and comes out."""
 
 from collections.abc import Iterator
 from contextlib import closing

@@ -18,8 +18,8 @@ import pytest
 
 from app.herd.members import coordinator_rank
 from lab.simulation.pulls import Run
+from lab.simulation.pulls.blobs import build_image
 from lab.simulation.pulls.fleet import FleetScenario
-from lab.simulation.pulls.registry import build
 from lab.simulation.pulls.scenario import MB, NO_DEADLINE, Fault, Host, Image, Mishap, Outcome, Pull, Scenario
 from tests.simulation.outcomes import has_logged, pull_of
 from tests.simulation.rule_scenarios import rollout
@@ -34,7 +34,7 @@ def count_coordinated_layers(outcome: Outcome, host: int) -> int:
     # Each start of a mirror draws a random name, which only the log tells. The log calls host 3 "n3".
     mirror_names = dict(re.findall(r"member joined node=(\S+) member=(\S+)", "\n".join(outcome.log)))
 
-    _config, *layers = build(outcome.scenario.images[0]).children
+    _config, *layers = build_image(outcome.scenario.images[0]).children
     coordinators = [min(mirror_names.values(), key=partial(coordinator_rank, layer.digest)) for layer in layers]
     return coordinators.count(mirror_names[f"n{host}"])
 

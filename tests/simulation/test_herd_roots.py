@@ -16,7 +16,7 @@ from dataclasses import replace
 import pytest
 
 from lab.simulation.pulls import Run
-from lab.simulation.pulls.registry import build
+from lab.simulation.pulls.blobs import build_image
 from lab.simulation.pulls.scenario import (
     MB,
     NEW_CONTAINERD,
@@ -41,7 +41,7 @@ _NO_RESPONSE = None
 
 
 def first_layer_digest(scenario: Scenario) -> str:
-    _config, first_layer, *_ = build(scenario.images[0]).children
+    _config, first_layer, *_ = build_image(scenario.images[0]).children
     return first_layer.digest
 
 

@@ -83,7 +83,7 @@ def run_pods(
     holders_pull, *pods_pulls = outcome.pulls
     assert holders_pull.seconds < START_S
 
-    shown = str([outcome.log, outcome.seen, outcome.inspected])
+    shown = str([outcome.log, outcome.cluster_views, outcome.mirror_views])
     assert Secret.RIGHT.value not in shown
     assert Secret.WRONG.value not in shown
     return replace(outcome, pulls=pods_pulls)
@@ -96,7 +96,7 @@ def images_by_pod(outcome: Outcome) -> list[list[str]]:
 
 def registry_states(outcome: Outcome) -> list[str]:
     """Return what the client's status says about the registry at each of the scenario's `look_times_s`."""
-    statuses = [outcome.inspected[at_s, f"n{CLIENT}"]["status"] for at_s in outcome.scenario.look_times_s]
+    statuses = [outcome.mirror_views[at_s, f"n{CLIENT}"]["status"] for at_s in outcome.scenario.look_times_s]
     return [status["registries"][registry.NAME] for status in statuses]
 
 

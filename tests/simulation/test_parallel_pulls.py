@@ -211,7 +211,7 @@ def test_a_pull_is_listed_under_its_own_tag(
 
     outcome = run_truthfully(replace(private_registry(images, pulls, Host(containerd=release)), look_times_s=[35]))
 
-    rollout_of_v2 = outcome.seen[35, "n1"]["rollout"]
+    rollout_of_v2 = outcome.cluster_views[35, "n1"]["rollout"]
     assert sorted(pull["node"] for pull in rollout_of_v2["pulls"]) == ["n0", "n1"]
     assert rollout_of_v2["copies"] == pytest.approx(1, abs=0.01)
 

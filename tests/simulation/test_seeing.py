@@ -5,10 +5,10 @@ registry for all others, unless a *holder* has it already. If a pull is slow, an
 not be sent to a healthy node. These tests plant a fault, and compare what the API says with what has really happened.
 
 At each of a scenario's `look_times_s`, an operator asks each mirror about the whole cluster. Host 1 is called "n1", and
-`outcome.seen[at_s, "n1"]` has its response: the state of all `nodes`, the `traffic` figures, the `finished` pulls, and
-the latest `rollout`. The `saved_share` is the share of bytes that did not come from the registry. A slow pull has a
-`cause`, which says in words where its time has gone. Links have 125 MB/s by default, and the registry (`uplink`) 25
-MB/s, or `later_uplink` from `rollout_at_s` on.
+`outcome.cluster_views[at_s, "n1"]` has its response: the state of all `nodes`, the `traffic` figures, the `finished`
+pulls, and the latest `rollout`. The `saved_share` is the share of bytes that did not come from the registry. A slow
+pull has a `cause`, which says in words where its time has gone. Links have 125 MB/s by default, and the registry
+(`uplink`) 25 MB/s, or `later_uplink` from `rollout_at_s` on.
 """
 
 import re
@@ -44,7 +44,7 @@ _SILENCING_MISHAPS = Mishap.CRASH, Mishap.FREEZE, Mishap.NO_NETWORK, Mishap.REBO
 
 def _unhealthy_nodes(outcome: Outcome, at_s: float, asked: str) -> dict[str, object]:
     """Return the nodes that this mirror shows with a bad state or a finding of their doctor, by their names."""
-    nodes = outcome.seen[at_s, asked]["nodes"]
+    nodes = outcome.cluster_views[at_s, asked]["nodes"]
     return {node["node"]: node for node in nodes if node["state"] != "healthy" or node["findings"]}
 
 
@@ -77,7 +77,7 @@ def test_only_the_broken_node_is_blamed(run_allowing_failures: Run, mishap: Mish
             assert "n1" in blamed
     for asked in names:
         assert _unhealthy_nodes(outcome, look_after_s, asked) == {}
-        assert {node["node"] for node in outcome.seen[look_after_s, asked]["nodes"]} == names
+        assert {node["node"] for node in outcome.cluster_views[look_after_s, asked]["nodes"]} == names
 
 
 # -- the figures, across restarts of the mirrors --
@@ -124,7 +124,7 @@ def test_the_figures_outlive_the_mirrors(run_allowing_failures: Run, hosts: int,
 
     outcome = run_allowing_failures(scenario)
 
-    after_upgrades, while_root_is_silent, after_loss = (outcome.seen[at_s, "n1"] for at_s in look_times_s)
+    after_upgrades, while_root_is_silent, after_loss = (outcome.cluster_views[at_s, "n1"] for at_s in look_times_s)
     for seen in after_upgrades, after_loss:
         assert seen["traffic"]["from_registries"] == sum(result.registry_bytes for result in outcome.pulls)
         assert seen["traffic"]["saved_share"] == pytest.approx(1 - outcome.copies / hosts, abs=0.001)
@@ -171,9 +171,9 @@ def test_the_saved_share_is_wrong_only_with_an_incomplete_node(
 
     true_share = 1 - sum(result.registry_bytes for result in outcome.pulls) / (image_bytes * len(outcome.pulls))
     for at_s in during_loss_s, after_return_s:
-        error = abs(outcome.seen[at_s, "n1"]["traffic"]["saved_share"] - true_share)
+        error = abs(outcome.cluster_views[at_s, "n1"]["traffic"]["saved_share"] - true_share)
         assert (error < 0.05) is is_share_right
-    assert [outcome.seen[at_s, "n1"]["incomplete_nodes"] for at_s in look_times_s] == incomplete_at_each_look
+    assert [outcome.cluster_views[at_s, "n1"]["incomplete_nodes"] for at_s in look_times_s] == incomplete_at_each_look
 
 
 def test_a_restart_right_after_a_pull_keeps_the_pull_listed(run_allowing_failures: Run) -> None:
@@ -186,7 +186,7 @@ def test_a_restart_right_after_a_pull_keeps_the_pull_listed(run_allowing_failure
         look_times_s=[15],
     )
 
-    (pull,) = run_allowing_failures(scenario).seen[15, "n1"]["finished"]
+    (pull,) = run_allowing_failures(scenario).cluster_views[15, "n1"]["finished"]
 
     assert pull["node"] == "n0"
     assert pull["state"] == "done"
@@ -203,7 +203,7 @@ def test_a_restart_during_a_pull_makes_the_node_incomplete(run_allowing_failures
         look_times_s=[30],
     )
 
-    seen = run_allowing_failures(scenario).seen[30, "n1"]
+    seen = run_allowing_failures(scenario).cluster_views[30, "n1"]
 
     assert seen["incomplete_nodes"] == 1
     (pull,) = seen["finished"]
@@ -284,7 +284,7 @@ _CAUSES = {
 def test_the_true_cause_is_named(run_allowing_failures: Run, scenario: Scenario, pattern: str) -> None:
     outcome = run_allowing_failures(scenario)
 
-    (pull,) = (pull for pull in outcome.seen[45, "n1"]["finished"] if pull["node"] == "n1")
+    (pull,) = (pull for pull in outcome.cluster_views[45, "n1"]["finished"] if pull["node"] == "n1")
     assert re.search(pattern, _text_of_cause(pull["cause"])), pull["cause"]
     assert pull["took_s"] == pytest.approx(outcome.pulls[-1].seconds, abs=0.5)
 
@@ -300,7 +300,7 @@ def test_the_cause_says_that_the_cluster_resolved_the_tag(run_allowing_failures:
         look_times_s=[45],
     )
 
-    rollout = run_allowing_failures(scenario).seen[45, "n0"]["rollout"]
+    rollout = run_allowing_failures(scenario).cluster_views[45, "n0"]["rollout"]
 
     cause = _text_of_cause(rollout["cause"])
     assert re.search(r"was down for this node, so the cluster resolved the tag.* digest [23]\ds earlier", cause), cause
@@ -321,7 +321,7 @@ def test_a_rollout_names_its_killed_root(run_allowing_failures: Run, for_s: floa
         look_times_s=[35],
     )
 
-    rollout = run_allowing_failures(scenario).seen[35, "n1"]["rollout"]
+    rollout = run_allowing_failures(scenario).cluster_views[35, "n1"]["rollout"]
 
     assert re.search(r"at least \S+ copies: the records of n0 have a gap", rollout["summary"]), rollout["summary"]
     assert re.search(r"from n0 to n\d broke off", _text_of_cause(rollout["cause"])), rollout["cause"]
@@ -387,7 +387,9 @@ def test_a_random_fault_is_named(run_allowing_failures: Run, case: int, seed: in
 
     outcome = run_allowing_failures(replace(scenario, seed=seed))
 
-    explained = [pull for pull in outcome.seen[70, "n2"]["finished"] if pull["cause"] and "/app" in pull["image"]]
+    explained = [
+        pull for pull in outcome.cluster_views[70, "n2"]["finished"] if pull["cause"] and "/app" in pull["image"]
+    ]
     assert len(explained) >= len(scenario.hosts) - 1
 
     # A successor is a node that has continued a download for the root.
@@ -438,7 +440,7 @@ def test_a_slower_registry_is_not_blamed_on_a_root(
     outcome = run_allowing_failures(scenario)
 
     # An operator asks the mirror of host 1 for the finished pulls of all hosts.
-    finished_pulls = outcome.seen[look_at_s, "n1"]["finished"]
+    finished_pulls = outcome.cluster_views[look_at_s, "n1"]["finished"]
     app_pulls = [pull for pull in finished_pulls if "/app" in pull["image"]]
 
     # A root really has been replaced, so there is a node that could be blamed.

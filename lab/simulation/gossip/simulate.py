@@ -96,6 +96,7 @@ class SimulatedMembership:
         self._network = simulation.network
         self._notify = notify
         self._listener: MembershipListener | None = None  # None while the node is not running
+        # Negative, so that they differ from the numbers of the streams that the core opens.
         self._accepted_stream_numbers = count(-1, -1)
         self._next_tick_at = math.inf
 
@@ -104,7 +105,7 @@ class SimulatedMembership:
         self._timers_first = False
         self._held_until = 0.0
 
-        # For the joins and leaves that are in progress.
+        # For the joins and leaves that are in progress. The core reports the end of each with its number, the *token*.
         self._tokens = count(1)
         self._callbacks_by_token: dict[int, Callable[[int], None]] = {}
 
@@ -172,7 +173,6 @@ class SimulatedMembership:
     # -- called by the network, see `lab.simulation.gossip.virtual.Endpoint` --
 
     def datagram(self, data: bytes, source: Address) -> None:
-
         is_held_up = self._simulation.now < max(self._stalled_until, self._held_until)
 
         def receive(swim: Swim, now: float) -> None:

@@ -112,14 +112,14 @@ def _no_distance_s(_here: str, _there: str) -> float:
 class Conditions:
     """The state of the network. Tests may change it during a run."""
 
+    #: The least and the most latency in one direction.
     latency_s: tuple[float, float] = (0.0002, 0.001)
-    """Range of the latency in one direction."""
+    #: Additional latency between two hosts, for example in different zones.
     distance_s: Callable[[str, str], float] = _no_distance_s
-    """Additional latency between two hosts, for example in different zones."""
+    #: Share of the datagrams that are lost, and of the writes on a stream that are late.
     loss: float = 0.0
-    """Share of the datagrams that are lost, and of the writes on a stream that are late."""
+    #: Hosts that neither send nor receive datagrams. Their streams work.
     muted: list[str] = field(default_factory=list)
-    """Hosts that neither send nor receive datagrams. Their streams work."""
 
 
 class VirtualNetwork:
@@ -127,10 +127,10 @@ class VirtualNetwork:
 
     def __init__(self, clock: VirtualClock, rng: Random, conditions: Conditions) -> None:
         self.conditions = conditions
+        #: Bytes that each host has sent in datagrams and on streams.
         self.bytes_sent: dict[str, int] = {}
-        """Bytes that each host has sent in datagrams and on streams."""
+        #: Bytes that all hosts have sent in datagrams.
         self.datagram_bytes = 0
-        """Bytes that all hosts have sent in datagrams."""
         self._clock = clock
         self._rng = rng
         self._endpoints: dict[Address, Endpoint] = {}

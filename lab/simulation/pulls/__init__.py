@@ -8,19 +8,22 @@ same run:
         outcome = simulator.run(Scenario(hosts=[Host(), Host()], images=[...], pulls=[...]))
         assert simulator.problems(outcome) == []
 
-Start with `scenario.py`, which describes what goes into a run and what comes out.
+Start with `scenario/`, which describes what goes into a run and what comes out.
 
-**The run.** `world.py` carries out a scenario, with a `computer.py` for each host. Its `mirror.py` is a whole, real
-`Node` behind the real `Listener`. Only what is outside the mirror is replaced by a model:
+**The run.** `world.py` carries out a scenario, and `log.py` collects its log. Each host is a `computer.py`, whose
+`mirror.py` is a whole, real `Node` behind the real `Listener`. Only what is outside the mirror is replaced by a model:
 
 - `kernel.py`: the clock, the event loop and processes
-- `network.py`: sockets and links
+- `network/`: sockets and links
+- `kubelet.py`: starts the pulls, and repeats them
 - `containerd.py`: containerd's pulls, with its HTTP client (`client.py`), its hosts.toml files (`hosts.py`) and its
   downloads (`downloader.py`, `ingest.py`)
 - `store.py` and `disk.py`: what containerd has stored, and how long the writing and unpacking take
 - `containerd_api.py`: containerd's gRPC API, with the registry checks that the mirror starts through it (`checks.py`)
-- `registry.py`: the registry and its images
+- `registry.py` and `blobs.py`: the registry and its images
 - `membership.py`: the gossip by which mirrors find each other, since the real one needs a thread
+- `observer.py` and `admin_api.py`: an operator who asks the mirrors what is going on
+- `faults.py`: crashes, slow links and the other faults of a host
 
 **The verdict.** `truth/` checks that each pull has got the right image, and that the mirrors list their pulls
 correctly. `judge.py` adds limits on the time and on the registry's traffic.

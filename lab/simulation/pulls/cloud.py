@@ -82,7 +82,7 @@ class CloudRollout:
 
     hosts: Sequence[Host]
     layers_mb: Sequence[float] = ONE_GB_LAYERS_MB
-    #: The hosts 0, 1, ... up to this count have the image already. The next host begins to pull before all others.
+    #: This many hosts, from host 0 on, are *holders*: they have the images already. The next host pulls first.
     holder_count: int = 0
     #: The hosts of one wave begin within this time. A rolling update has several waves.
     spread_s: float = 1.0
@@ -93,30 +93,20 @@ class CloudRollout:
     seed: int = 0
 
     def scenario(self) -> Scenario:
-        layers_mb = {**_AGENT_LAYERS_MB, "app": self.layers_mb} if self.has_new_hosts else {"app": self.layers_mb}
-        images = [Image(name, [round(mb * MB) for mb in sizes], has_index=True) for name, sizes in layers_mb.items()]
-        pulls = [Pull(host=len(self.hosts) - 1, image=_EARLIER_IMAGE.name, by_tag=True)]
-
-        rollout_at_s = _EARLIEST_ROLLOUT_AT_S
-        if self.holder_count:
-            for host in range(self.holder_count):
-                pulls += [Pull(host, image.name, _HOLDERS_PULL_AT_S, by_tag=True) for image in images]
-            # That is ample time for them: 25 s, and a further second for each 25 MB.
-            total_mb = sum(map(sum, layers_mb.values()))
-            rollout_at_s += 25 + total_mb / 25
-
-        for host, start_s in self._start_times_s().items():
-            for image in images:
-                delay_s = _WORKLOAD_DELAY_S if self.has_new_hosts and image.name == "app" else 0.0
-                pulls.append(Pull(host, image.name, rollout_at_s + start_s + delay_s, by_tag=True))
+        images = [
+            Image(name, layers=[round(size_mb * MB) for size_mb in layers_mb], has_index=True)
+            for name, layers_mb in self._layers_mb_by_image().items()
+        ]
+        rollout_at_s = self._rollout_at_s()
 
         settings = {
             "hosts": [
+                # All hosts join the cluster through host 0.
                 replace(host, options={"bootstrap_peers": "10.0.0.1", "zone": f"zone{number % _ZONES}"})
                 for number, host in enumerate(self.hosts)
             ],
             "images": [_EARLIER_IMAGE, *images],
-            "pulls": pulls,
+            "pulls": [*self._pulls_before_rollout(images), *self._pulls_of_rollout(images)],
             "uplink": _UPLINK,
             "connection_speed": _CONNECTION_SPEED,
             "first_byte_s": _FIRST_BYTE_S,
@@ -148,6 +138,34 @@ class CloudRollout:
 
         seconds = [result.seconds for result in results if result.pull.image == "app"]
         return PodStarts(copies, median_s=median(seconds), last_s=max(seconds))
+
+    def _layers_mb_by_image(self) -> dict[str, Sequence[float]]:
+        """Return the images that each pulling host needs. That of the workload is called "app"."""
+        agents = _AGENT_LAYERS_MB if self.has_new_hosts else {}
+        return {**agents, "app": self.layers_mb}
+
+    def _rollout_at_s(self) -> float:
+        if not self.holder_count:
+            return _EARLIEST_ROLLOUT_AT_S
+
+        total_mb = sum(sum(layers_mb) for layers_mb in self._layers_mb_by_image().values())
+        ample_time_for_holders_s = 25 + total_mb / 25  # 25 s, and a further second for each 25 MB
+        return _EARLIEST_ROLLOUT_AT_S + ample_time_for_holders_s
+
+    def _pulls_before_rollout(self, images: Sequence[Image]) -> list[Pull]:
+        pulls = [Pull(host=len(self.hosts) - 1, image=_EARLIER_IMAGE.name, by_tag=True)]
+        for holder in range(self.holder_count):
+            pulls += [Pull(holder, image.name, at_s=_HOLDERS_PULL_AT_S, by_tag=True) for image in images]
+        return pulls
+
+    def _pulls_of_rollout(self, images: Sequence[Image]) -> list[Pull]:
+        rollout_at_s = self._rollout_at_s()
+        pulls = []
+        for host, start_s in self._start_times_s().items():
+            for image in images:
+                delay_s = _WORKLOAD_DELAY_S if self.has_new_hosts and image.name == "app" else 0.0
+                pulls.append(Pull(host, image.name, at_s=rollout_at_s + start_s + delay_s, by_tag=True))
+        return pulls
 
     def _start_times_s(self) -> dict[int, float]:
         """Return when each pulling host begins, counted from the start of the rollout."""

@@ -12,8 +12,8 @@ from math import inf
 import gevent
 from gevent.event import Event
 
+from lab.simulation.pulls.blobs import Blob
 from lab.simulation.pulls.kernel import LOOP
-from lab.simulation.pulls.registry import Blob
 from lab.simulation.pulls.scenario import Host
 from lab.simulation.pulls.slots import FairLock
 

@@ -16,12 +16,12 @@ from gevent.event import Event
 from gevent.socket import socket, wait_read
 
 from lab.simulation.pulls import registry
+from lab.simulation.pulls.blobs import Blob
 from lab.simulation.pulls.client import HostClient, Response
 from lab.simulation.pulls.disk import ModelDisk
 from lab.simulation.pulls.hosts import HostEntry
 from lab.simulation.pulls.ingest import PIECE_BYTES, IngestWriter, PullFailed
 from lab.simulation.pulls.kernel import LOOP
-from lab.simulation.pulls.registry import Blob
 from lab.simulation.pulls.scenario import Attempt, Host, PullResult
 from lab.simulation.pulls.store import Lease, ModelStore
 

@@ -128,30 +128,19 @@ class Fleet:
         return max(slowest_link_s, shared_uplink_s)
 
     def scenario(self) -> FleetScenario:
-        rng = Random(self.seed)
         layers = [round(size_mb * MB) for size_mb in self.layers_mb]
         images = [Image(f"app{self.seed}-{number}", layers) for number in range(self.rollouts)]
+        warm_up_image = self._warm_up_image()
+        first_rollout_at_s = self._first_rollout_at_s()
 
-        last_hosts_speed = min(self.last_node_speedup * self.receive_speed, self.uplink)
-        earlier = Image("earlier", layers=[round(_WARM_UP_LAYER_S * last_hosts_speed)] * 2)
-        pulls = [Pull(host=self.hosts - 1, image=earlier.name, by_tag=True)]
-
-        first_rollout_at_s = _WARM_UP_S
-        pulling_hosts = range(self.hosts)
+        pulls = [Pull(host=self.hosts - 1, image=warm_up_image.name, by_tag=True)]
         if self.has_holder:
             pulls += [Pull(host=0, image=image.name, at_s=_WARM_UP_S, by_tag=True) for image in images]
-            first_rollout_at_s += self.rollouts * self.single_download_s + _PAUSE_AFTER_HOLDER_S
-            pulling_hosts = range(1, self.hosts)
-
-        rollout_interval_s = 4 * self.single_download_s + 10  # enough for one rollout to end before the next
-        for number, image in enumerate(images):
-            rollout_at_s = first_rollout_at_s + number * rollout_interval_s
-            for host in pulling_hosts:
-                pulls.append(Pull(host, image.name, at_s=rollout_at_s + self._start_s(host, rng), by_tag=self.by_tag))
+        pulls += self._pulls_of_rollouts(images)
 
         return FleetScenario(
-            hosts=[self._host(number) for number in range(self.hosts)],
-            images=[earlier, *images],
+            hosts=[self._build_host(number) for number in range(self.hosts)],
+            images=[warm_up_image, *images],
             pulls=pulls,
             faults=[replace(fault, at_s=first_rollout_at_s + fault.at_s) for fault in self.faults],
             uplink=self.uplink,
@@ -167,9 +156,9 @@ class Fleet:
         failures = [*outcome.errors, *(failure for result in outcome.pulls for failure in result.failures)]
         assert not failures, failures[:3]
 
-        began_s = self.scenario().rollout_at_s
+        began_s = self._first_rollout_at_s()
         timed = [result for result in outcome.pulls if result.pull.at_s >= began_s]
-        _earlier, *images = outcome.scenario.images
+        _warm_up_image, *images = outcome.scenario.images
         return [
             self._measure_rollout(outcome, [result for result in timed if result.pull.image == image.name])
             for image in images
@@ -188,7 +177,32 @@ class Fleet:
             single_download_s=self.single_download_s,
         )
 
-    def _start_s(self, number: int, rng: Random) -> float:
+    def _warm_up_image(self) -> Image:
+        """Return the image that the last host pulls before the rollouts; see `_WARM_UP_S`."""
+        last_hosts_speed = min(self.last_node_speedup * self.receive_speed, self.uplink)
+        return Image("earlier", layers=[round(_WARM_UP_LAYER_S * last_hosts_speed)] * 2)
+
+    def _first_rollout_at_s(self) -> float:
+        if not self.has_holder:
+            return _WARM_UP_S
+        holders_time_s = self.rollouts * self.single_download_s + _PAUSE_AFTER_HOLDER_S
+        return _WARM_UP_S + holders_time_s
+
+    def _pulls_of_rollouts(self, images: Sequence[Image]) -> list[Pull]:
+        rng = Random(self.seed)
+        pulling_hosts = range(1 if self.has_holder else 0, self.hosts)
+        rollout_interval_s = 4 * self.single_download_s + 10  # enough for one rollout to end before the next
+
+        pulls = []
+        for number, image in enumerate(images):
+            rollout_at_s = self._first_rollout_at_s() + number * rollout_interval_s
+            for host in pulling_hosts:
+                pulls.append(
+                    Pull(host, image.name, at_s=rollout_at_s + self._draw_start_s(host, rng), by_tag=self.by_tag)
+                )
+        return pulls
+
+    def _draw_start_s(self, number: int, rng: Random) -> float:
         """Return when this host begins to pull, counted from the start of the rollout."""
         if number in self.first_to_start:
             return _FIRST_PULLS_INTERVAL_S * self.first_to_start.index(number)
@@ -200,7 +214,7 @@ class Fleet:
     def _speed_share(self, number: int) -> float:
         return self.slow_node_speed_share if number % 10 == 5 else 1.0
 
-    def _host(self, number: int) -> Host:
+    def _build_host(self, number: int) -> Host:
         options = {"bootstrap_peers": "10.0.0.1"}  # all join through host 0
         if self.zones > 1:
             options["zone"] = f"zone{number % self.zones}"

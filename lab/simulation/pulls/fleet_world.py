@@ -11,16 +11,13 @@ leaves out the work that does not shape a rollout:
 It adds one thing: a request from another machine takes CPU time, so a thousand nodes can overwhelm one (`load.py`).
 """
 
-import select
-from collections import deque
 from collections.abc import Mapping, Sequence
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import gevent
-from inotify_simple import Event
 
 import app.content.growth
 import app.content.watch
@@ -30,11 +27,12 @@ from app.directory import announcer
 from app.doctor.node_doctor import NodeDoctor
 from gossip.membership import Member, MembershipListener
 from lab.constants import set_constant
-from lab.simulation.pulls import network
 from lab.simulation.pulls.fleet import FleetScenario
-from lab.simulation.pulls.kernel import KERNEL, LOOP, IoWatcher
+from lab.simulation.pulls.kernel import KERNEL
 from lab.simulation.pulls.load import LoadedListener, StandIns
 from lab.simulation.pulls.membership import ModelEngine
+from lab.simulation.pulls.network import NETWORK
+from lab.simulation.pulls.shared_inotify import SharedInotify
 from lab.simulation.pulls.world import World
 
 #: Each node gets the new broadcasts at this interval.
@@ -45,25 +43,26 @@ class FleetWorld(World):
     """Patches the product as described above, before `World` starts the mirrors."""
 
     def __init__(self, scenario: FleetScenario, folder: Path) -> None:
-        app.content.watch.open_inotify = _SharedInotify
-        app.content.growth.open_inotify = _SharedInotify
-        _SharedInotify.schedule()
+        inotify = SharedInotify()
+        app.content.watch.open_inotify = inotify.open_view
+        app.content.growth.open_inotify = inotify.open_view
 
         set_constant(app.directory.sync_schedule, "MAX_REQUESTS", 0)  # no anti-entropy
         NodeDoctor.start = lambda _self: None
 
         # The real gossip is encrypted. Without that, a mirror would send an extra HEAD request to each new peer.
-        self.engine = _CalmEngine
+        self.engine_class = _CalmEngine
         Config.encrypts_gossip = True
 
         fastest_link = max(host.receive_speed or host.link for host in scenario.hosts)
-        network.allow_speed(min(scenario.socket_buffer_speed, fastest_link))
+        NETWORK.enlarge_buffers_for(min(scenario.socket_buffer_speed, fastest_link))
 
-        # The product divides a cluster only if it has more nodes than two cells.
+        # Rykte divides a large cluster into *cells*, but only if it has more nodes than two cells.
         has_cells = len(scenario.hosts) > 2 * (scenario.hosts_per_cell or inf)
+        # A host may stand in for several nodes, and its requests then cost their receiver as much as all of theirs.
         stand_ins = StandIns(scenario.nodes_per_host, has_cells=has_cells)
         stand_ins.install()
-        self.listen = partial(LoadedListener, stand_ins)
+        self.build_listener = partial(LoadedListener, stand_ins)
 
         super().__init__(scenario, folder)
 
@@ -125,63 +124,3 @@ class _CalmEngine(ModelEngine):
             if sender is not self:
                 self._listener.received(topic, payload)
         self._process.call_later(_GOSSIP_INTERVAL_S, self._deliver_new_broadcasts)
-
-
-class _SharedInotify:
-    """One mirror's view of the only real inotify instance, with the events of that mirror's watches.
-
-    Events take two hops. When the real instance has some, the event loop calls the class method `schedule`, which sorts
-    them into the queues of the objects. To its mirror, each object looks like a simulated socket, which becomes
-    readable when its queue has events (`watchers`, `notify`).
-    """
-
-    _open_real = app.content.watch.open_inotify
-    _real: ClassVar[Any] = None
-    _owner_by_watch: ClassVar[dict[int, "_SharedInotify"]] = {}
-
-    def __init__(self) -> None:
-        self._descriptor = next(network.DESCRIPTORS)
-        self._events: deque[Event] = deque()
-        self.watchers: dict[IoWatcher, None] = {}
-        LOOP.sockets[self._descriptor] = self
-
-    @classmethod
-    def schedule(cls) -> None:
-        """Pass the real events on to their owners. The event loop calls this again when there are new ones."""
-        if cls._real is None:
-            cls._real = cls._open_real()
-
-        for event in cls._real.read(timeout=0):
-            if owner := cls._owner_by_watch.get(event.wd):
-                owner._events.append(event)
-                owner.notify()
-
-        # The loop expects a watcher here, but only ever calls its `schedule`. So the class itself will do.
-        LOOP.polled[cls._real.fileno()] = cls
-        LOOP.poll.register(cls._real.fileno(), select.POLLIN)
-
-    def notify(self) -> None:
-        while self._events and self.watchers:
-            watcher, _ = self.watchers.popitem()
-            watcher.schedule()
-
-    # -- the interface of `inotify_simple.INotify` --
-
-    def add_watch(self, path: str | Path, mask: int) -> int:
-        watch = self._real.add_watch(path, mask)
-        self._owner_by_watch[watch] = self
-        return watch
-
-    def rm_watch(self, watch: int) -> None:
-        self._real.rm_watch(watch)
-
-    def read(self, timeout: int | None = None) -> Sequence[Event]:
-        events = self._events
-        self._events = deque()
-        return events
-
-    def fileno(self) -> int:
-        return self._descriptor
-
-    def close(self) -> None:
-        pass

@@ -3,7 +3,7 @@
 The files are real, because the mirror reads them: it passes a layer on to other hosts while the layer is still growing.
 An ingest is a directory with three files: `ref` has its name, `total` its final size, and `data` the bytes so far.
 
-A simulated blob is all zeros, except for a short *tail* at its end (see `registry.py`). So `data` is a sparse file that
+A simulated blob is all zeros, except for a short *tail* at its end (see `blobs.py`). So `data` is a sparse file that
 only gets longer, and comparing the tail is enough to verify the blob.
 """
 
@@ -11,7 +11,7 @@ import os
 import time
 from pathlib import Path
 
-from lab.simulation.pulls.registry import Blob
+from lab.simulation.pulls.blobs import Blob
 
 NAMESPACE = "k8s.io"
 #: containerd copies through a buffer of this size, so the file of a download grows in such steps.

@@ -49,7 +49,7 @@ class Process:
     #: The `Machine` whose network it uses.
     machine: Any = None
     #: False while it is frozen, and after it was killed.
-    runs: bool = True
+    is_running: bool = True
     #: The callbacks that became due while it did not run.
     postponed: list[tuple["Watcher", int]] = field(default_factory=list)
     #: Its open sockets, as an ordered set. The kernel closes them when the process is killed.
@@ -75,16 +75,16 @@ class Process:
             LOOP.timer(after_s).start(function, *args)
 
     def freeze(self) -> None:
-        self.runs = False
+        self.is_running = False
 
     def thaw(self) -> None:
-        self.runs = True
+        self.is_running = True
         LOOP.ready.extend(self.postponed)
         self.postponed.clear()
 
     def kill(self) -> None:
         """End the process like SIGKILL: none of its code runs any more."""
-        self.runs = False
+        self.is_running = False
         for endpoint in list(self.sockets):
             endpoint.close()
 
@@ -230,7 +230,7 @@ class Loop:
             watcher, generation = self.ready.popleft()
             if generation != watcher.generation:  # stopped or restarted since it was queued
                 continue
-            if not watcher.process.runs:
+            if not watcher.process.is_running:
                 watcher.process.postponed.append((watcher, generation))
                 continue
 

@@ -97,7 +97,9 @@ class ModelEngine:
     # -- how news spread --
 
     def _reachable_peers(self) -> list["ModelEngine"]:
-        running = [peer for peer in self._engines.values() if peer is not self and peer.alive and peer._process.runs]
+        running = [
+            peer for peer in self._engines.values() if peer is not self and peer.alive and peer._process.is_running
+        ]
         return [peer for peer in running if self._process.machine.reaches(peer._process.machine)]
 
     def _spread(self, deliver_to: Callable[["ModelEngine"], None]) -> None:

@@ -15,8 +15,8 @@ from tempfile import TemporaryDirectory
 from typing import NoReturn
 
 from lab.simulation.pulls import kernel, network
+from lab.simulation.pulls.blobs import build_image
 from lab.simulation.pulls.fleet import FleetScenario
-from lab.simulation.pulls.registry import build
 from lab.simulation.pulls.scenario import Outcome, Scenario
 
 #: Code that loops without waiting stops the simulated clock, so only a limit on real CPU time can end such a run.
@@ -43,7 +43,7 @@ def main() -> None:
         # Building an image hashes its layers, which is slow the first time. A child would take that cache with it when
         # it exits, so we fill the cache here.
         for image in scenario.images:
-            build(image)
+            build_image(image)
 
         world_class = FleetWorld if isinstance(scenario, FleetScenario) else World
         _run_in_child(world_class, scenario)

@@ -21,8 +21,8 @@ import gevent
 
 from app.content.containerd import containerd_pb2 as pb
 from lab.simulation.pulls import registry
+from lab.simulation.pulls.blobs import MANIFEST, Blob
 from lab.simulation.pulls.ingest import IngestWriter
-from lab.simulation.pulls.registry import Blob
 from lab.simulation.pulls.scenario import Host
 from lab.simulation.pulls.slots import FairLock
 
@@ -124,7 +124,7 @@ class ModelStore:
         info = self.contents.setdefault(blob.digest, new)
         if not info.labels:
             info.labels.add(key=f"containerd.io/distribution.source.{registry.ADDRESS[0]}")
-            links_only_config = self._host.discards_layers and blob.media_type == registry.MANIFEST
+            links_only_config = self._host.discards_layers and blob.media_type == MANIFEST
             for number, child in enumerate(blob.children[:1] if links_only_config else blob.children):
                 info.labels.add(key=f"containerd.io/gc.ref.content.{number}", value=child.digest)
 

@@ -377,7 +377,7 @@ def _inspect_after_pull(simulate: Simulate, options: Options) -> Any:
     """Return the status and the doctor's result of a node that has pulled an image."""
     hosts = [Host(options=options, discards_layers=True)]
     outcome = simulate(Scenario(hosts, [SMALL_IMAGE], [Pull(host=0, image="app", by_tag=True)], look_times_s=[5]))
-    return outcome.inspected[5, "n0"]
+    return outcome.mirror_views[5, "n0"]
 
 
 def store_reports(field_name: str) -> Callable[[Simulate, Options], bool]:

@@ -15,8 +15,8 @@ make it send wrong bytes (`MIRROR_CORRUPTS`), or delete its host's images (`REMO
 
 At each time in `look_times_s`, an operator queries all mirrors, and the outcome has the responses:
 
-- `outcome.inspected[time, node]` has the mirror's `status`, its `metrics` and the report of its `doctor`.
-- `outcome.seen[time, node]` has the cluster's pulls, as that mirror lists them.
+- `outcome.mirror_views[time, node]` has the mirror's `status`, its `metrics` and the report of its `doctor`.
+- `outcome.cluster_views[time, node]` has the cluster's pulls, as that mirror lists them.
 """
 
 from collections.abc import Mapping
@@ -45,7 +45,7 @@ from tests.app.node.simulated_nodes import ANY_DISK, SMALL_IMAGE, SMALL_LAYER_BY
 
 
 def sum_of_metric(inspection: Mapping[str, Any], name: str, /, **labels: str) -> float:
-    """Return the sum of the samples that have these labels. `inspection` is a value of `Outcome.inspected`."""
+    """Return the sum of the samples that have these labels. `inspection` is a value of `Outcome.mirror_views`."""
     total = 0.0
     for family in text_string_to_metric_families(inspection["metrics"]):
         for sample in family.samples:
@@ -70,7 +70,7 @@ def has_logged(outcome: Outcome, node: str, text: str) -> bool:
 def test_a_node_inspects_itself_without_being_asked(simulate: Simulate) -> None:
     outcome = simulate(Scenario([Host()], [SMALL_IMAGE], [Pull(host=0, image="app")], look_times_s=[10]))
 
-    status = outcome.inspected[10, "n0"]["status"]
+    status = outcome.mirror_views[10, "n0"]["status"]
     assert status["store"]["verified"] == {"done": 3, "total": 3}  # manifest, config and layer
     assert status["findings"] is not None  # the doctor has run
 
@@ -109,7 +109,7 @@ def test_the_doctor_warns_of_chunked_downloads_before_containerd_2_1_5(
     """containerd can download a layer in parallel ranges. Before 2.1.5, it can't continue these at another host."""
     outcome = simulate(Scenario([host], [Image("app", layers=[5 * MB])], [Pull(host=0, image="app")], look_times_s=[5]))
 
-    report = str(outcome.inspected[5, "n0"]["doctor"])
+    report = str(outcome.mirror_views[5, "n0"]["doctor"])
     assert ("chunks-unsafe" in report) is is_reported
 
 
@@ -124,7 +124,7 @@ def test_a_pull_resolved_by_a_peer_shows_the_age_of_the_digest(simulate: Simulat
 
     outcome = simulate(Scenario(hosts, [SMALL_IMAGE], pulls, look_times_s=[22]))
 
-    (pull,) = (each for each in outcome.seen[22, "n1"]["finished"] if each["node"] == "n1")
+    (pull,) = (each for each in outcome.cluster_views[22, "n1"]["finished"] if each["node"] == "n1")
     assert pull["state"] == "done"
     assert pull["resolver"] == "immutable"
     assert pull["digest_age_s"] == pytest.approx(15 - 10, abs=1)
@@ -136,7 +136,7 @@ def test_a_peer_still_lists_the_finished_pulls_of_a_crashed_node(simulate: Simul
 
     outcome = simulate(Scenario([Host()] * 2, [SMALL_IMAGE], [Pull(host=0, image="app")], faults, look_times_s=[30]))
 
-    assert [(each["node"], each["state"]) for each in outcome.seen[30, "n1"]["finished"]] == [("n0", "done")]
+    assert [(each["node"], each["state"]) for each in outcome.cluster_views[30, "n1"]["finished"]] == [("n0", "done")]
 
 
 def test_the_status_and_the_metrics_show_a_shared_download(simulate: Simulate) -> None:
@@ -145,11 +145,11 @@ def test_the_status_and_the_metrics_show_a_shared_download(simulate: Simulate) -
     # The download takes 5 s, so it still runs when the operator looks.
     outcome = simulate(Scenario([Host()] * 2, [Image("app", layers=[5 * MB])], pulls, uplink=MB, look_times_s=[3]))
 
-    root = outcome.inspected[3, "n0"]
+    root = outcome.mirror_views[3, "n0"]
     assert sum_of_metric(root, "uploads_running") == 1
     assert sum_of_metric(root, "registry_bytes_total") > 0
     assert sum_of_metric(root, "store_listings_total") > 0
-    child = outcome.inspected[3, "n1"]
+    child = outcome.mirror_views[3, "n1"]
     assert child["status"]["sharing"]["parents"] == ["n0"]
     assert sum_of_metric(child, "herd_depth_count") > 0  # it has measured its distance from the root
 
@@ -164,7 +164,7 @@ def test_an_outage_shows_in_the_status_the_doctor_and_the_metrics(simulate: Simu
         look_times_s=[25],
     )
 
-    inspection = simulate(scenario).inspected[25, "n1"]
+    inspection = simulate(scenario).mirror_views[25, "n1"]
     assert inspection["status"]["registries"] == {registry.NAME: "down"}
     assert "503" in inspection["status"]["registry_errors"][registry.NAME]
     assert inspection["doctor"]["outages"] == [registry.NAME]
@@ -185,7 +185,7 @@ def test_a_blocked_registry_is_down_if_a_stored_image_came_from_there(simulate: 
     # Requests to a blocked registry fail only by their timeouts, so the operator looks after more than a minute.
     outcome = simulate(Scenario([Host()], images, pulls, faults, look_times_s=[75], patience_s=60))
 
-    assert outcome.inspected[75, "n0"]["status"]["registries"] == {registry.NAME: "down"}
+    assert outcome.mirror_views[75, "n0"]["status"]["registries"] == {registry.NAME: "down"}
 
 
 def test_a_blocked_registry_without_a_stored_image_is_only_unreachable(simulate: Simulate) -> None:
@@ -195,7 +195,7 @@ def test_a_blocked_registry_without_a_stored_image_is_only_unreachable(simulate:
 
     outcome = simulate(Scenario([Host()], [SMALL_IMAGE], pulls, faults, look_times_s=[68], patience_s=60))
 
-    report = outcome.inspected[68, "n0"]["doctor"]
+    report = outcome.mirror_views[68, "n0"]["doctor"]
     assert report["outages"] == []
     assert report["unreachable"] == [registry.NAME]
 
@@ -206,7 +206,7 @@ def test_the_doctor_names_the_address_of_a_failed_search_for_members(simulate: S
 
     outcome = simulate(Scenario(hosts, [SMALL_IMAGE], [Pull(host=0, image="app")], look_times_s=[after_search_s]))
 
-    inspection = outcome.inspected[after_search_s, "n0"]
+    inspection = outcome.mirror_views[after_search_s, "n0"]
     descriptions = {finding["name"]: finding["what"] for finding in inspection["doctor"]["findings"]}
     assert "10.9.9.9" in descriptions["cluster-not-found"]
     assert sum_of_metric(inspection, "doctor_findings", name="cluster-not-found") == 1
@@ -215,7 +215,7 @@ def test_the_doctor_names_the_address_of_a_failed_search_for_members(simulate: S
 def test_a_pull_counts_as_unpacking_until_containerd_names_the_image(simulate: Simulate) -> None:
     outcome = simulate(Scenario([Host(unpacks_s=3)], [SMALL_IMAGE], [Pull(host=0, image="app")], look_times_s=[10]))
 
-    (pull,) = outcome.seen[10, "n0"]["finished"]
+    (pull,) = outcome.cluster_views[10, "n0"]["finished"]
     assert round(pull["unpacking_s"]) == 3
 
 
@@ -226,7 +226,7 @@ def test_an_excluded_image_is_left_to_containerd_and_the_registry(simulate: Simu
     outcome = simulate(Scenario(hosts, [SMALL_IMAGE], [Pull(host=0, image="app")], look_times_s=[5]))
 
     assert has_logged(outcome, "n0", "fallback_reasons=not_shared")
-    assert outcome.inspected[5, "n0"]["status"]["store"]["kept_bytes"] == 0
+    assert outcome.mirror_views[5, "n0"]["status"]["store"]["kept_bytes"] == 0
 
 
 # -- members: the search for other nodes learns when a node is alone --
@@ -343,7 +343,7 @@ def test_a_removed_image_is_pulled_like_a_new_one(simulate: Simulate) -> None:
 
     outcome = simulate(Scenario([Host()] * 2, images, first_pulls + second_pulls, removals, look_times_s=[15]))
 
-    bytes_to_peers = outcome.inspected[15, "n0"]["status"]["traffic"]["to_peers"]
+    bytes_to_peers = outcome.mirror_views[15, "n0"]["status"]["traffic"]["to_peers"]
     assert round(bytes_to_peers / layer_bytes) == 2  # n1 has trusted n0 both times
     # n0 has left as many requests to the registry in its second pull as in its first.
     misses = log_times(outcome, "n0", "outcome=miss")
@@ -394,8 +394,8 @@ def test_a_restarted_mirror_finds_a_download_that_began_earlier(simulate: Simula
 
     outcome = simulate(Scenario([Host()], [Image("app", layers=[3 * MB])], pulls, faults, uplink=MB, look_times_s=[8]))
 
-    assert sum_of_metric(outcome.inspected[8, "n0"], "registry_bytes_total") == 3 * MB
-    assert [pull["state"] for pull in outcome.seen[8, "n0"]["finished"]] == ["done"]
+    assert sum_of_metric(outcome.mirror_views[8, "n0"], "registry_bytes_total") == 3 * MB
+    assert [pull["state"] for pull in outcome.cluster_views[8, "n0"]["finished"]] == ["done"]
 
 
 # -- kept layers --
@@ -413,7 +413,7 @@ def test_layers_are_linked_early_and_still_count_after_a_crash(simulate: Simulat
     (linked_at_s,) = log_times(outcome, "n0", "links to layers changed")
     _manifest_at_s, config_at_s, _layer_at_s = log_times(outcome, "n0", "request method=GET")
     assert linked_at_s <= config_at_s
-    assert outcome.inspected[6, "n0"]["status"]["store"]["kept_bytes"] == SMALL_LAYER_BYTES
+    assert outcome.mirror_views[6, "n0"]["status"]["store"]["kept_bytes"] == SMALL_LAYER_BYTES
 
 
 def test_an_image_whose_layers_are_not_on_the_disk_counts_as_incomplete(simulate: Simulate) -> None:
@@ -422,7 +422,7 @@ def test_an_image_whose_layers_are_not_on_the_disk_counts_as_incomplete(simulate
 
     outcome = simulate(Scenario(hosts, [SMALL_IMAGE], [Pull(host=0, image="app")], look_times_s=[5]))
 
-    assert outcome.inspected[5, "n0"]["status"]["store"]["incomplete_images"] == 1
+    assert outcome.mirror_views[5, "n0"]["status"]["store"]["incomplete_images"] == 1
 
 
 def test_layers_are_linked_again_if_a_removed_image_returns(simulate: Simulate) -> None:

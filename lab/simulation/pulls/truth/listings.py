@@ -36,7 +36,7 @@ def wrong_listings(outcome: Outcome) -> Iterator[str]:
         has_run_throughout = not outcome.faults_of(host, mishaps=STOPS_MIRROR)
         if has_run_throughout:
             problems += _wrong_final_entries(listing, attempts)
-            for name in listing.found:  # each name that the host has pulled
+            for name in listing.ids_by_name:  # each name that the host has pulled
                 problems += _miscounted_successes(listing, attempts, name)
                 problems += _missing_failures(listing, attempts, name)
 
@@ -135,7 +135,7 @@ def _count_overlapping_as_one(attempts: Sequence[Attempt]) -> int:
 
 def _count_entries(listing: Listing, name: str, *, state: str) -> int:
     """Return how many entries in this state an operator finds with `rykte pulls NAME`."""
-    found_ids = listing.found[name]
+    found_ids = listing.ids_by_name[name]
     return sum(entry["id"] in found_ids and entry["state"] == state for entry in listing.entries)
 
 
