@@ -77,7 +77,7 @@ def test_too_many_results_in_all_evict_the_largest_registry_and_not_the_oldest(u
     assert not upstream.registries.last_report(invented[0])  # the first of the large registries
 
 
-def test_a_failing_registry_is_shown_as_down_only_if_the_node_has_one_of_its_images(upstream: FakeUpstream) -> None:
+def test_an_image_on_the_node_decides_between_down_and_unreachable(upstream: FakeUpstream) -> None:
     """The operator sees "down" for a registry that exists, and only "unreachable" for one that may be invented.
 
     Neither registry here has ever responded, and no peer has its tag. Either would show that it exists, too.
