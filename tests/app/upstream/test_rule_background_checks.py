@@ -1,11 +1,11 @@
-"""Tests for what `TagRule` learns about a registry from the pulls that it has left to that registry.
+"""Tests for how `TagRule` finds out whether a registry works.
 
-The mirror (Rykte on this node) never sees the registry's response to a pull. If containerd then stores the image, the
-registry is up. If the pull still has no digest after 5 s, the mirror *checks* the registry in the background: it lets
-containerd ask again, to see the error.
+`TagRule` decides who tells containerd the digest of a tag: normally the registry, and in an outage the cluster. But the
+mirror (Rykte on this node) never sees the registry's responses, so it *watches* each pull that it has left to the
+registry. If containerd stores the image, the registry is up. If the pull still has no digest after 5 s, the mirror
+*checks* the registry in the background: it lets containerd ask again, to see the error.
 
-The node has `OLD_IMAGE` under `TAG`, and lacks `NEW_IMAGE`. `node.upstream.checked` lists the checked names. containerd
-holds a *lease* for each pull, from which the mirror sees that the pull is running, and which manifest it downloads.
+The node has `OLD_IMAGE` under `TAG`, and lacks `NEW_IMAGE`. `node.upstream.checked` lists the checked names.
 """
 
 from dataclasses import replace
@@ -28,19 +28,17 @@ from tests.app.upstream.resolving_node import (
 LONG_ENOUGH_FOR_A_CHECK_S = 10
 
 
-def _begin_pull_that_the_rule_misses(node: ResolvingNode, image: TestImage) -> None:
-    """Begin a pull of `TAG`, and tell only the node's table of pulls about its request, but not `node.rule`."""
+def _begin_unwatched_pull(node: ResolvingNode, image: TestImage) -> None:
+    """Begin a pull of `TAG` without telling `node.rule`, as can happen on a busy node."""
+    # containerd holds a lease for each running pull. This one has the manifest already, so the pull has its digest.
     node.create_lease(image, keeps_running=True)
     node.pulls.record_request(Query(Kind.MANIFEST, TAG, begins_pull=True))
 
 
 def test_an_unwatched_pull_counts(make_node: MakeNode) -> None:
-    """A stored image shows that its registry is up, even if the mirror has not followed the pull from its beginning.
-
-    That can happen on a busy node, and an outage would otherwise outlast this successful pull.
-    """
+    """Even an unwatched pull counts as proof that its registry is up, once containerd has stored the image."""
     node = make_node()
-    _begin_pull_that_the_rule_misses(node, NEW_IMAGE)
+    _begin_unwatched_pull(node, NEW_IMAGE)
     node.pass_time(LONG_ENOUGH_FOR_A_CHECK_S)
     assert node.upstream.registries.summary() == {}
 
@@ -67,9 +65,9 @@ def test_an_open_mirror_checks_only_tags_that_some_node_has(
 
 
 def _leave_pull_by_digest_to_registry(node: ResolvingNode, image: TestImage) -> None:
-    """Begin a pull of `nginx@sha256:…`, and tell the rule that the mirror has sent it on to the registry."""
+    """Begin a pull of `nginx@sha256:…`, and tell the rule that the mirror has left it to the registry."""
     query = Query(Kind.MANIFEST, replace(TAG, reference=image.digest), begins_pull=True)
-    node.create_lease(keeps_running=True)
+    node.create_lease(keeps_running=True)  # it has no manifest, so the pull seems to wait for the registry
     node.pulls.record_request(query)
     node.rule.record_decline(query)
 
@@ -84,9 +82,10 @@ def _leave_pull_by_digest_to_registry(node: ResolvingNode, image: TestImage) -> 
 def test_a_pull_by_digest_causes_a_check_only_if_its_manifest_is_missing(
     make_node: MakeNode, image: TestImage, is_checked: bool
 ) -> None:
-    """With the manifest on the node, the mirror declines only because of `--strict-registry`. No check changes that.
+    """If the node has the manifest, containerd never requests it. The mirror would take that silence for a failure.
 
-    Such a pull also makes no further request, so it would look failed although it works.
+    A check would be useless, too. The mirror leaves such a pull to the registry only under `--strict-registry`, and
+    then does so whether or not the registry works.
     """
     node = make_node()
 

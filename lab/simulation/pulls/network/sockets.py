@@ -12,7 +12,6 @@ import _socket
 import errno
 import os
 import socket
-from contextlib import suppress
 from types import SimpleNamespace
 
 import gevent.monkey
@@ -31,7 +30,7 @@ ZEROS = memoryview(bytes(128 << 20))
 class Socket:
     """Replaces `_socket.socket`, on which gevent builds its sockets. It never blocks.
 
-    A socket that is not for TCP connects to every address at once, and carries nothing.
+    Only TCP is simulated. Any other socket reports a successful connection to whatever address, and carries nothing.
     """
 
     def __init__(
@@ -47,12 +46,13 @@ class Socket:
     @staticmethod
     def _give_to_current_process(endpoint: Endpoint) -> int:
         endpoint.process = LOOP.process
-        endpoint.process.sockets[endpoint] = None
+        endpoint.process.sockets[endpoint] = None  # the dict serves as an ordered set
         return endpoint.descriptor
 
     def fileno(self) -> int:
         return self._endpoint.descriptor
 
+    # `detach` hands the descriptor to the caller, and leaves the endpoint open.
     detach = fileno
 
     def setblocking(self, flag: bool) -> None:
@@ -76,6 +76,7 @@ class Socket:
         self._endpoint.machine.listeners[self._endpoint.address[1]] = self._endpoint
 
     def _accept(self) -> tuple[int, tuple[str, int]]:
+        """Return the descriptor and address of the next client. gevent's `accept` calls this private method."""
         if not self._endpoint.backlog:
             raise BlockingIOError(errno.EAGAIN, "no client waits")
         accepted = self._endpoint.backlog.popleft()
@@ -112,7 +113,7 @@ class Socket:
         self._endpoint.close()
 
 
-# -- the system calls with which Rykte moves bytes without copying them --
+# -- the system calls with which Rykte moves the bytes of layers --
 
 
 def _readv(descriptor: int, buffers: list[memoryview]) -> int:
@@ -128,40 +129,45 @@ def _sendfile(target: int, file: int, offset: int, max_bytes: int) -> int:
     """Replaces `os.sendfile`. It reads only the end of the range, because a blob has only zeros before its tail."""
     endpoint = LOOP.sockets[target]
     size = max(0, min(max_bytes, endpoint.room_or_raise(), os.fstat(file).st_size - offset))
-    zeros = max(0, size - TAIL_BYTES)
-    tail = os.pread(file, size - zeros, offset + zeros)
+    zero_count = max(0, size - TAIL_BYTES)
+    tail = os.pread(file, size - zero_count, offset + zero_count)
 
-    # With `sends_wrong_bytes`, the last byte of a blob is changed. That byte is never zero, which tells it from the
-    # present end of a file that is still growing.
+    # A machine that `sends_wrong_bytes` changes the last byte of each blob. The end of the file need not be that byte,
+    # since the file may still be growing. But then it is a zero, and the last byte of a blob never is.
     reaches_end_of_file = offset + size == os.fstat(file).st_size
     has_last_byte = reaches_end_of_file and len(tail) > 0 and tail[-1] != 0
     if endpoint.machine.sends_wrong_bytes and has_last_byte:
         tail = tail[:-1] + b"?"
 
-    pieces = ZEROS[:zeros], memoryview(tail)
+    pieces = ZEROS[:zero_count], memoryview(tail)
     return endpoint.send([piece for piece in pieces if piece])
 
 
-#: What was spliced into each real pipe, by its inode. It follows the bytes that were written to the pipe.
-_PIPES: dict[int, Buffer] = {}
+#: What was spliced into each real pipe, by the pipe's inode. These bytes stay here as views, since writing megabytes
+#: of zeros into the pipe would be slow.
+_SPLICED_BYTES: dict[int, Buffer] = {}
 
 
 def _splice(source: int, target: int, max_bytes: int, flags: int = 0) -> int:
-    """Replaces `os.splice`, from a simulated socket into a real pipe, or the other way round.
-
-    The bytes never enter the real pipe. They wait in `_PIPES`, where they can stay views.
-    """
-    pipe_descriptor = min(source, target)  # real descriptors are the smaller ones
-    pipe = _PIPES.setdefault(os.fstat(pipe_descriptor).st_ino, Buffer())
+    """Replaces `os.splice`. One of the descriptors is a simulated socket, and the other a real pipe."""
     if source in LOOP.sockets:
-        return pipe.put(LOOP.sockets[source].take(max_bytes))
+        return _spliced_bytes_of(target).put(LOOP.sockets[source].take(max_bytes))
+    return _splice_from_pipe(source, LOOP.sockets[target], max_bytes)
 
-    # What Rykte has really written into the pipe comes first.
-    endpoint = LOOP.sockets[target]
+
+def _splice_from_pipe(pipe: int, endpoint: Endpoint, max_bytes: int) -> int:
     max_bytes = min(max_bytes, endpoint.room_or_raise())
-    with suppress(BlockingIOError):
-        return endpoint.send([memoryview(os.read(source, min(max_bytes, MAX_MESSAGE_BYTES)))])
-    return endpoint.send(pipe.take(max_bytes))
+
+    # Bytes that Rykte has put there with an ordinary `write` are in the real pipe. They go before the spliced ones.
+    try:
+        written_bytes = os.read(pipe, min(max_bytes, MAX_MESSAGE_BYTES))
+    except BlockingIOError:  # there are none
+        return endpoint.send(_spliced_bytes_of(pipe).take(max_bytes))
+    return endpoint.send([memoryview(written_bytes)])
+
+
+def _spliced_bytes_of(pipe: int) -> Buffer:
+    return _SPLICED_BYTES.setdefault(os.fstat(pipe).st_ino, Buffer())
 
 
 # -- the set-up --
@@ -173,7 +179,7 @@ def _getaddrinfo(host: str, port: int | None, *_: object, **__: object) -> list[
 
 
 def install() -> None:
-    """Give this interpreter the simulated sockets. Call this before the product is imported."""
+    """Give this interpreter the simulated sockets. Call this before Rykte's code is imported."""
     gevent.monkey.patch_socket()
     _socket.socket = gevent.socket.socket._gevent_sock_class = Socket
     gevent.get_hub().resolver = SimpleNamespace(getaddrinfo=_getaddrinfo)

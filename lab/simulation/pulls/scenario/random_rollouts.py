@@ -55,8 +55,13 @@ _MISHAPS_OF_HOLDERS = (
 def draw_rollout(seed: int) -> Scenario:
     """Return a seed's rollout. In half of the seeds, all hosts pull new images at once. The others have holders."""
     rng = Random(seed)
-    # A deadline would rescue a pull that waits for ever, and so hide the defect. Therefore odd seeds have none.
-    hosts, uplink = _draw_hosts_and_uplink(rng, options=NO_DEADLINE if seed % 2 else {})
+
+    # Any four seeds in a row have all four combinations of these two. Some have no deadline, because that would rescue
+    # a pull that waits for ever, and so hide the defect.
+    has_deadline = seed % 4 in (0, 2)
+    has_holders = seed % 4 in (2, 3)
+
+    hosts, uplink = _draw_hosts_and_uplink(rng, options={} if has_deadline else NO_DEADLINE)
     host_count = len(hosts)
 
     images = _draw_images(host_count, rng)
@@ -64,7 +69,6 @@ def draw_rollout(seed: int) -> Scenario:
     pulls = _draw_pulls(images, host_count, spread_s, rng)
     scenario = _with_bottlenecks(Scenario(hosts, images, pulls, uplink=uplink, seed=seed), rng)
 
-    has_holders = seed % 4 >= 2
     if has_holders:
         return _with_holders(scenario, rng)
     return _with_faults(scenario, rng, within_s=spread_s + scenario.single_host_s)
@@ -72,7 +76,7 @@ def draw_rollout(seed: int) -> Scenario:
 
 def _draw_hosts_and_uplink(rng: Random, *, options: dict[str, str]) -> tuple[list[Host], float]:
     """Return two to eight hosts with these options, and the registry's speed, which is drawn with their links."""
-    releases = rng.choice(
+    host_templates = rng.choice(
         [
             [Host(OLD_CONTAINERD)],
             [Host(NEW_CONTAINERD)],
@@ -85,8 +89,8 @@ def _draw_hosts_and_uplink(rng: Random, *, options: dict[str, str]) -> tuple[lis
     host_count = rng.choice([2, 3, 3, 4, 4, 5, 6, 8])
 
     hosts = [
-        replace(release, link=link, platform=rng.choice(platforms), options=options | {"zone": rng.choice(zones)})
-        for release in rng.choices(releases, k=host_count)
+        replace(template, link=link, platform=rng.choice(platforms), options=options | {"zone": rng.choice(zones)})
+        for template in rng.choices(host_templates, k=host_count)
     ]
     return hosts, uplink
 
@@ -132,9 +136,10 @@ def _draw_images(host_count: int, rng: Random) -> list[Image]:
         for number in range(image_count)
     ]
     if image_count == 1 and rng.random() < 0.2:
-        # Layers of 1 to 3 MiB vanish in the model's fixed socket buffers. Their holder would never see that it is busy.
+        # Many equal layers shall keep a holder busy. We leave out sizes of 1 to 3 MiB: the model's socket buffers would
+        # take such a layer at once, so that its upload seems to be over.
         size = rng.choice([300_000, 5 * MB, 6 * MB])
-        layer_count = 4 + 48 // host_count
+        layer_count = 4 + 48 // host_count  # from 28 layers for two hosts down to 10 for eight
         return [replace(images[0], layers=[size] * layer_count)]
     return images
 
@@ -168,29 +173,42 @@ def _with_holders(scenario: Scenario, rng: Random) -> Scenario:
     hosts = [replace(host, options=host.options | options) for host in scenario.hosts]
 
     holders_pulls = [Pull(host, image.name) for host in holders for image in scenario.images]
-    at_s = round(replace(scenario, pulls=holders_pulls).one_by_one_s + 5)  # by then, the holders surely have the images
-    later_pulls = [replace(pull, at_s=pull.at_s + at_s) for pull in scenario.pulls if pull.host not in holders]
+    rollout_at_s = _time_after_pulls(replace(scenario, pulls=holders_pulls))
+    others_pulls = [pull for pull in scenario.pulls if pull.host not in holders]
+    later_pulls = [replace(pull, at_s=pull.at_s + rollout_at_s) for pull in others_pulls]
 
-    # Up to two faults hit the holders while the others copy from them.
-    last_start_s = max((pull.at_s - at_s for pull in later_pulls), default=0)
-    copying_s = last_start_s + scenario.size / hosts[0].link
-    faults = [
+    # The faults of the holders come while the others copy from them.
+    spread_s = max((pull.at_s - rollout_at_s for pull in later_pulls), default=0)
+    copying_s = spread_s + scenario.size / hosts[0].link
+    faults = _draw_faults_of_holders(holders, rollout_at_s, copying_s, rng)
+
+    # In two of five seeds, the others can't fall back to the registry either.
+    outage = rng.choice([None, None, None, Mishap.NO_REGISTRY, Mishap.REGISTRY_REFUSES])
+    if outage is not None:
+        others = range(len(holders), len(hosts))
+        faults += [Fault(outage, rollout_at_s - 1, for_s=40, host=host) for host in others]
+
+    scenario = replace(scenario, hosts=hosts, pulls=holders_pulls + later_pulls, faults=faults)
+    return _with_registry_trouble(scenario, rollout_at_s, rng)
+
+
+def _time_after_pulls(scenario: Scenario) -> int:
+    """Return a time at which the scenario's pulls are surely over, even if they run one after another."""
+    spare_s = 5
+    return round(scenario.one_by_one_s + spare_s)
+
+
+def _draw_faults_of_holders(holders: range, rollout_at_s: float, copying_s: float, rng: Random) -> list[Fault]:
+    """Return up to two faults, which begin just before the rollout or in its first `copying_s`."""
+    return [
         Fault(
             mishap=rng.choice(_MISHAPS_OF_HOLDERS),
-            at_s=round(at_s + rng.uniform(-0.2, copying_s), 3),
+            at_s=round(rollout_at_s + rng.uniform(-0.2, copying_s), 3),
             for_s=rng.choice([0.3, 2.0, 8.0, 30.0]),
             host=host,
         )
         for host in rng.choices(holders, k=rng.randrange(3))
     ]
-
-    # In two of five seeds, the others can't fall back to the registry either.
-    outage = rng.choice([None, None, None, Mishap.NO_REGISTRY, Mishap.REGISTRY_REFUSES])
-    if outage is not None:
-        faults += [Fault(outage, at_s - 1, for_s=40, host=host) for host in range(len(holders), len(hosts))]
-
-    scenario = replace(scenario, hosts=hosts, pulls=holders_pulls + later_pulls, faults=faults)
-    return _with_registry_trouble(scenario, at_s, rng)
 
 
 def with_crawling_holders(scenario: Scenario, rng: Random) -> Scenario:
@@ -204,9 +222,9 @@ def with_crawling_holders(scenario: Scenario, rng: Random) -> Scenario:
     holders_pulls = [Pull(host, image) for host in holders]
     scenario = replace(scenario, pulls=holders_pulls, registry_faults=(), later_uplink=None)
 
-    at_s = round(scenario.one_by_one_s + 5)  # by then, the holders surely have the image
+    rollout_at_s = _time_after_pulls(scenario)
     by_tag = rng.random() < 0.5
     others = range(len(holders), len(scenario.hosts))
-    later_pulls = [Pull(host, image, round(at_s + rng.uniform(0, 1), 3), by_tag) for host in others]
-    faults = [Fault(Mishap.VERY_SLOW_LINK, at_s - 1, for_s=90, host=host) for host in holders]
+    later_pulls = [Pull(host, image, round(rollout_at_s + rng.uniform(0, 1), 3), by_tag) for host in others]
+    faults = [Fault(Mishap.VERY_SLOW_LINK, rollout_at_s - 1, for_s=90, host=host) for host in holders]
     return replace(scenario, pulls=holders_pulls + later_pulls, faults=faults)
