@@ -5,7 +5,7 @@ has what the kernel would keep: the buffers and the state of the connection. `LO
 descriptors, and `LOOP.process` is the simulated program that is calling.
 
 Rykte also moves bytes with `readv`, `sendfile` and `splice`, between its sockets and real files or pipes. To keep that
-cheap, a simulated blob is all zeros except for a short *tail*, and the zeros are never read from its file.
+cheap, a simulated blob is all zeros except for a short *tail*, and `sendfile` reads only the end of each range.
 """
 
 import _socket

@@ -13,8 +13,9 @@ In this scenario, a second host copies an image from the first one, whose mirror
         faults=[Fault(Mishap.CRASH, at_s=31, for_s=5, host=0)],
     )
 
-A `Pull` is a pod's wish for an image. The kubelet repeats it until it works, and each try is an `Attempt`. In a
-*check*, a mirror lets containerd send a request to the registry, only to learn whether the registry is down.
+A `Pull` is a pod's wish for an image. The kubelet repeats it until it works, with one `Attempt` for each secret
+that it tries. In a *check*, a mirror lets containerd send a request to the registry, only to learn whether that is
+down.
 
 Sizes are in bytes, and speeds in bytes per second. Times count from the moment at which the mirrors have started and
 met, and `inf` means never. Hosts are numbered from 0, and host 1 is called "n1" in the log.

@@ -1,8 +1,8 @@
 """Describes what is measured in a simulated run: an `Outcome`, which has a `PullResult` for each pod.
 
 Each host runs containerd and a *mirror*, which is Rykte's process. A pod needs an image, and the kubelet repeats its
-pull until that works. Each try is an `Attempt`, which first *resolves* the image's name to a digest, at the registry or
-at the mirror, and then downloads the blobs.
+pull until that works. Each secret that it tries gets an `Attempt`, which first *resolves* the image's name to a digest,
+at the registry or at the mirror, and then downloads the blobs.
 
 The attempts and the `AppliedFault`s are the simulation's own record of what has happened. The `Listing`s and the views
 are what the mirrors have told an operator, so a test can compare the two.
