@@ -4,7 +4,8 @@ The mirror (Rykte on this node) declines containerd's request for a tag, and con
 mirror never sees what happens there. So the watcher looks at the pull's *lease*, a record that containerd holds during
 the pull, and to which it adds the digest as soon as it has one. A digest shows that the registry is up. If there is
 none after `CHECK_DELAY_S` (5 s), the watcher makes a *check*: it lets containerd ask the registry again, to see the
-error. A check that times out marks the registry as down.
+error. A check that times out marks the registry as *down*. That alone only changes what the operator sees. The cluster
+resolves a tag only if the registry `has_outage` for the pod's secret, and a pull skips it only if it `hangs`.
 
 Each check gets `node.upstream.result`, by default a digest, and `node.upstream.checked` lists the checked names.
 """
@@ -51,7 +52,7 @@ class WatchingNode(PullingNode):
         self.add_to_lease(OWN_LEASE, IMAGE.digest)
 
     def let_another_pull_download_manifest(self) -> None:
-        """A pull that waits for this download keeps an empty lease, although it has its digest."""
+        """Lock the manifest, as another pull's download does. Our pull then has its digest, but an empty lease."""
         self.store.locked.add(IMAGE.digest)
 
     def resolve_tag_from_cluster(self) -> None:
@@ -174,9 +175,9 @@ def test_a_pull_that_the_cluster_has_resolved_does_not_end_the_outage(node: Watc
 
 
 def test_a_pull_that_hangs_on_a_busy_node(node: WatchingNode) -> None:
-    """A pull that hangs at the registry may seem to have its digest, and to wait for another pull's manifest.
+    """An image whose tag the cluster has resolved does not end the outage, even if other pulls confuse the mirror.
 
-    If the cluster then resolves its tag, the stored image must not end the outage.
+    While our pull hangs at the registry, another one downloads the manifest. So ours seems to have got its digest.
     """
     node.upstream.result = TIMED_OUT
     node.begin_pull_at_registry()
@@ -200,7 +201,7 @@ def test_a_pull_that_hangs_on_a_busy_node(node: WatchingNode) -> None:
 def test_a_very_long_wait_marks_the_registry_as_down_only_in_the_status(node: WatchingNode) -> None:
     """The registry hangs only for pulls that log in, so the check, which has no secret, gets a 401.
 
-    The operator should see the trouble. But as no check has failed, the mirror must not change the way of any pull.
+    The operator should see the trouble. But as no check has failed, pulls must still go to the registry.
     """
     node.upstream.result = GOT_401
     node.begin_pull_at_registry()
