@@ -246,6 +246,12 @@ def test_the_certificates_in_the_directory_are_named_in_alphabetical_order() -> 
     ]
 
 
+def test_a_client_certificate_may_be_a_single_path() -> None:
+    settings = _plan_settings(original=b'client = "client.pem"\n')
+
+    assert settings["client"] == "client.pem"
+
+
 def test_relative_paths_copied_from_the_default_directory_still_lead_there() -> None:
     """A registry that gets its own directory no longer uses `_default`, so its file takes over those settings."""
     original = b"""\
@@ -374,6 +380,7 @@ INVALID_FILES = [
     pytest.param(b'[host."https://a.test"]\ncapabilities = "pull"\n', id="a string for a list"),
     pytest.param(b"server = 5\n", id="a number for a string"),
     pytest.param(b'skip_verify = "true"\n', id="a string for a boolean"),
+    pytest.param(b"client = 5\n", id="a number for a client certificate"),
 ]
 
 
