@@ -359,18 +359,18 @@ $(IMAGE_VENV)/pyvenv.cfg: image/versions.sh $(if $(realpath $(IMAGE_VENV)/bin/py
 
 $(VENV)/.run: requirements/build.txt requirements/run.txt setup.cfg | $(BIN)/python
 	@echo "installing what Rykte needs into $(VENV)"
-	@$(PIP) install --require-hashes -r requirements/build.txt -r requirements/run.txt
+	@$(PIP) install --no-deps --require-hashes -r requirements/build.txt -r requirements/run.txt
 	@$(PIP) install --no-deps --no-build-isolation -e .
 	@touch $@
 
 # The tests import only a small part of these packages, so pip need not compile them.
 $(VENV)/.test: requirements/test.txt $(VENV)/.run
 	@echo "installing what the tests need into $(VENV)"
-	@$(PIP) install --no-compile --require-hashes -r requirements/test.txt
+	@$(PIP) install --no-compile --no-deps --require-hashes -r requirements/test.txt
 	@touch $@
 
 # Packages that only some targets need: .chart, .docs, .plots and .fuzz. They are not part of .test, because they are large.
 $(VENV)/.%: requirements/%.txt $(VENV)/.test
 	@echo "installing $< into $(VENV)"
-	@$(PIP) install --no-compile --require-hashes -r $<
+	@$(PIP) install --no-compile --no-deps --require-hashes -r $<
 	@touch $@

@@ -77,7 +77,7 @@ def switched(text: str, registry: str, url: str, version: str) -> str:
         r"--values (?:\S+/)?helm/": f"--values {source}/helm/",
         r"(?:cp |curl -fLO \S+/)(examples/\S+)(?: --output-dir)?": rf"curl -fLO {source}/\1 --output-dir",
         # The plugin and the commands.
-        r"(pip install --require-hashes -r) \S+": rf"\1 {downloads}/requirements.txt",
+        r"(pip install --no-deps --require-hashes -r) \S+": rf"\1 {downloads}/requirements.txt",
         r"(pipx install|pip install --no-deps) (?:\S+\.whl|\.)": (
             rf"\1 {downloads}/rykte-{Version(version)}-py3-none-any.whl"
         ),

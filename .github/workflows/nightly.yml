@@ -33,5 +33,5 @@ jobs:
           persist-credentials: false
       - run: |
           python3 -m venv .venv
-          .venv/bin/python -m pip install --quiet --require-hashes -r requirements/audit.txt
+          .venv/bin/python -m pip install --quiet --no-deps --require-hashes -r requirements/audit.txt
           .venv/bin/pip-audit --strict --disable-pip --require-hashes -r requirements/run.txt

@@ -131,7 +131,7 @@ client() {
 # usage: rattler PACKAGE VERSION SHA256
 rattler() {
     "$root/lab/setup/venv.sh" "$work/venv"
-    "$work/venv/bin/pip" install --disable-pip-version-check --quiet --require-hashes -r "$root/requirements/conda.txt"
+    "$work/venv/bin/pip" install --disable-pip-version-check --quiet --no-deps --require-hashes -r "$root/requirements/conda.txt"
     XDG_CACHE_HOME=$work/cache "$work/venv/bin/python" "$root/lab/setup/get_micromamba.py" "$1 ==$2[sha256=$3]" "$work/tree"
 }
 

@@ -15,6 +15,7 @@ from tests.requirements import metadata, names, pins
 
 ROOT = Path(__file__).parents[2]
 LOCK_FILES = sorted(file.name for file in (ROOT / "requirements").iterdir())
+FILES_WITH_COMMANDS = ["Makefile", "*.md", "docs/**/*.md", ".github/workflows/*.yml", "image/*.sh", "lab/setup/*.sh"]
 
 
 @pytest.mark.parametrize("lock", LOCK_FILES)
@@ -33,6 +34,19 @@ def test_every_pin_has_a_hash(lock):
     entries = re.split(r"\n(?=[a-z0-9])", text)  # an entry's further lines are indented
 
     assert [entry.split()[0] for entry in entries if "--hash=sha256:" not in entry] == []
+
+
+def test_each_command_that_installs_a_lock_file_has_no_deps():
+    """Otherwise, it fails on the day that a dependency has a new release.
+
+    Debian 12's pip overlooks the pin of a package if another asks for it with extras, as in `httpx2[ws]`. It takes the
+    newest release, and then refuses it for having no hash (pypa/pip#9644). A lock file lists all packages anyway.
+    """
+    files = [file for pattern in FILES_WITH_COMMANDS for file in ROOT.glob(pattern)]
+    commands = [command for file in files for command in re.findall(r"install .*--require-hashes.*", file.read_text())]
+
+    assert commands
+    assert [command for command in commands if "--no-deps" not in command] == []
 
 
 def test_each_requirement_of_the_program_is_pinned():

@@ -156,9 +156,8 @@ def install_wheel(release_dir: Path, venv: Path) -> str:
     """Install the wheel and its locked requirements into a new environment. Return the path of the command `rykte`."""
     run(sys.executable, "-m", "venv", str(venv), timeout_s=COMMAND_TIMEOUT_S)
     pip = str(venv / "bin/pip")
-    run(
-        pip, "install", "--require-hashes", f"--requirement={release_dir}/requirements.txt", timeout_s=COMMAND_TIMEOUT_S
-    )
+    lock_file = str(release_dir / "requirements.txt")
+    run(pip, "install", "--no-deps", "--require-hashes", "-r", lock_file, timeout_s=COMMAND_TIMEOUT_S)
     run(pip, "install", "--no-index", str(next(release_dir.glob("*.whl"))), timeout_s=COMMAND_TIMEOUT_S)
     return str(venv / "bin/rykte")
 
