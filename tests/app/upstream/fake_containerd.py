@@ -2,41 +2,30 @@
 
 The mirror (Rykte on this node) must know whether a registry is down. Its own pod has other proxies and certificates
 than containerd, so it lets containerd ask the registry: a *check*. A check must download nothing, so it always ends in
-an error, and the text of that error tells the result. containerd offers two ways:
+an error, and the text of that error tells the result.
 
-- A *transfer* (containerd 2 only) asks one host for the image's real name, and then fails to unpack the image.
-  containerd reads that host's settings from a directory that `rykte mirror add` has prepared.
-- A *pull* goes through CRI, and asks all hosts of the real hosts.toml for a random name in the same repository.
+A *host* is one of the URLs in a registry's hosts.toml, such as the registry itself, or a cache in front of it.
 """
 
 import tomllib
-from dataclasses import replace
+from collections.abc import Callable
 from enum import Enum
 from pathlib import Path
 
 from app.content.values import PullSecret, StoreUnavailable
 from app.hosts.check_file import CONTROL_REGISTRY, DEAD_END
-from app.hosts.files import HostsFiles
-from app.hosts.lookup import hosts_file, read_routes
-from app.hosts.mirrors import Mirrors
+from app.hosts.lookup import hosts_file
 from app.hosts.registries import Registry
-from app.hosts.routes import Routes
 from app.oci.key import Key, parse_image_name
-from app.upstream.check import RegistryChecker
 from app.upstream.error_texts import OWN_TIMEOUT
-from app.upstream.result import CheckResult
 from lab.fakes.upstream import MIRROR_ADDRESS
-from tests.app.hosts.certs_dir import write_hosts
 
 TAG = parse_image_name("a.test/team/app:v1")
 SECRET = PullSecret("id", "user", "swordfish")
+# The two hosts of the registry of `TAG`.
 REGISTRY_API = "https://a.test/v2"
 CACHE_API = "http://cache/v2"
-# Two hosts.toml files for the registry of `TAG`.
-ONLY_REGISTRY = "[host]"
-WITH_CACHE = f'[host."{CACHE_API}"]'
-#: The time limit of a check.
-TIMEOUT_S = 0.02
+
 _FAILED = "failed to resolve image"
 
 
@@ -45,7 +34,10 @@ def _connection_refused(api: str) -> str:
 
 
 class Reply(Enum):
-    """What has happened at a host, with containerd's error for it. Several errors quote the pod's password."""
+    """What has happened at a host, with containerd's error for it.
+
+    Several errors quote the pod's password, as a careless registry might, so that tests can notice a leak.
+    """
 
     DIGEST = "unable to initialize unpacker: no unpack platforms defined"  # even a successful check ends in an error
     HTTP_401 = f"{_FAILED}: unexpected status: 401 {SECRET.password}"
@@ -64,30 +56,17 @@ class Reply(Enum):
 
 
 class FakeContainerd:
-    """Responds as the test says, and records the checks. It also holds the `checker` under test."""
+    """Responds as the test says, and records the checks. `on_pull` is called with the name while a pull runs."""
 
-    def __init__(
-        self,
-        certs_dir: Path,
-        hosts_toml: str = ONLY_REGISTRY,
-        *,
-        major_version: int = 2,
-        mirror_address: str = MIRROR_ADDRESS,
-    ) -> None:
-        """`hosts_toml` is the operator's file for the registry of `TAG`, before `mirror add` has changed it."""
-        write_hosts(certs_dir, "a.test", hosts_toml)
-        mirrors = Mirrors((f"http://{mirror_address}",))
-        HostsFiles(certs_dir).add([Registry.parse("_default")], mirrors, with_checks=True)
+    def __init__(self, major_version: int, on_pull: Callable[[Key], None]) -> None:
         self._major_version = major_version
-        #: What the mirror knows of containerd's files.
-        self.routes = Routes(str(certs_dir), read_routes(certs_dir), knows_headers=True)
-        self.checker = RegistryChecker(self, lambda: self.routes)
+        self._on_pull = on_pull
 
         #: What a transfer of `TAG` gets from each host.
         self.replies_for_tag = {REGISTRY_API: Reply.HTTP_502, CACHE_API: Reply.HTTP_502}
+        #: What the registry of `TAG` gives for a random name. With such a name, a check can download nothing.
         self.reply_for_random_name = Reply.HTTP_404
-        #: False if containerd uses a hosts.toml that does not list the mirror.
-        self.pulls_reach_mirror = True
+        #: Whether the CRI plugin is on: the API with which the kubelet pulls, and so does `try_pull`.
         self.has_cri = True
 
         #: The host and the secret of each transfer of `TAG`.
@@ -95,18 +74,8 @@ class FakeContainerd:
         #: The random name and the secret of each pull.
         self.pulls: list[tuple[Key, PullSecret | None]] = []
 
-    def check(self, key: Key = TAG, *, secret: PullSecret | None = None) -> CheckResult:
-        """Let the checker make one check through this containerd, and return the result."""
-        return self.checker(key, TIMEOUT_S, secret).result
-
-    def forget_headers_of_config_toml(self) -> None:
-        """Leave the mirror in doubt about the headers that containerd's config.toml adds to each request."""
-        self.routes = replace(self.routes, knows_headers=False)
-
-    # -- the calls that the checker makes --
-
     def try_resolve(self, name: str, _timeout_s: float, secret: PullSecret | None, host_dir: str) -> str:
-        """Make a transfer, and return its error."""
+        """Make a *transfer*, and return its error: ask the first host of the settings in `host_dir` for the name."""
         if self._major_version < 2:
             raise StoreUnavailable("UNIMPLEMENTED")
         registry = name.partition("/")[0]
@@ -117,22 +86,21 @@ class FakeContainerd:
             return self.replies_for_tag[api].value
 
         assert secret is None, "a transfer of another name must not have the pod's secret"
-        # The mirror tests whether containerd reads `host_dir`: only that sends this made-up registry to the dead end.
+
+        # This registry exists nowhere, but `host_dir` gives it the dead end as its host. So the URL in the error tells
+        # the mirror whether containerd has read that directory.
         if registry == CONTROL_REGISTRY:
             return _connection_refused(api)
         return self.reply_for_random_name.value
 
     def try_pull(self, name: str, _timeout_s: float, secret: PullSecret | None) -> str:
-        """Make a pull, and return its error."""
+        """Make an ordinary *pull* of a random name, and return its error. That is all that containerd 1 can do."""
         if not self.has_cri:
             raise StoreUnavailable("UNIMPLEMENTED")
+
         key = parse_image_name(name)
         self.pulls.append((key, secret))
-
-        # The pull's request comes to the mirror, which must recognize the random name, but not a pod's real name.
-        assert not self.checker.recognize_own_request(TAG, MIRROR_ADDRESS)
-        if self.pulls_reach_mirror:
-            assert self.checker.recognize_own_request(key, MIRROR_ADDRESS)
+        self._on_pull(key)
         return self.reply_for_random_name.value
 
 
@@ -140,5 +108,7 @@ def _first_host(registry: str, host_dir: str) -> str:
     """Return the host that containerd asks first. Like the real one, it ignores a directory that does not exist."""
     file = hosts_file(Path(host_dir), Registry(registry, None))
     settings = tomllib.loads(file.read_text()) if host_dir and file.exists() else {}
-    server = settings.get("server", f"https://{registry}/v2")
-    return next(iter(settings.get("host", ())), server)
+
+    # The `[host."URL"]` tables come first. Then comes `server`, which is the registry itself by default.
+    hosts = [*settings.get("host", ()), settings.get("server", f"https://{registry}/v2")]
+    return hosts[0]

@@ -25,15 +25,8 @@ from tests.app.upstream.check_results import (
     NO_RESULT,
     TIMED_OUT,
 )
-from tests.app.upstream.fake_containerd import (
-    ONLY_REGISTRY,
-    REGISTRY_API,
-    SECRET,
-    TAG,
-    TIMEOUT_S,
-    FakeContainerd,
-    Reply,
-)
+from tests.app.upstream.checking_node import ONLY_REGISTRY, TIMEOUT_S, CheckingNode
+from tests.app.upstream.fake_containerd import REGISTRY_API, SECRET, TAG, Reply
 
 #: What containerd hands over for a pod without a pull secret: an ID, but no user and no password.
 NO_CREDENTIALS = PullSecret("id")
@@ -53,13 +46,13 @@ def test_a_pull_is_preferred_to_a_transfer_for_a_pod_without_a_secret(
     tmp_path: Path, reply_to_pull: Reply, result: CheckResult
 ) -> None:
     """Such a pod uses the credentials of config.toml, which containerd sends only in a pull."""
-    containerd = FakeContainerd(tmp_path)
-    containerd.replies_for_tag[REGISTRY_API] = Reply.HTTP_401
-    containerd.reply_for_random_name = reply_to_pull
+    node = CheckingNode(tmp_path)
+    node.containerd.replies_for_tag[REGISTRY_API] = Reply.HTTP_401
+    node.containerd.reply_for_random_name = reply_to_pull
 
-    assert containerd.check(secret=NO_CREDENTIALS) is result
+    assert node.check(secret=NO_CREDENTIALS) is result
 
-    secrets_of_pulls = [secret for _name, secret in containerd.pulls]
+    secrets_of_pulls = [secret for _name, secret in node.containerd.pulls]
     assert secrets_of_pulls == [NO_CREDENTIALS]
 
 
@@ -81,11 +74,11 @@ AMBIGUOUS_ERRORS = {
 with_both_versions = pytest.mark.parametrize("major_version", [1, 2])
 
 
-def _containerd_that_always_gets(reply: Reply, certs_dir: Path, major_version: int) -> FakeContainerd:
-    containerd = FakeContainerd(certs_dir, major_version=major_version)
-    containerd.replies_for_tag[REGISTRY_API] = reply
-    containerd.reply_for_random_name = reply
-    return containerd
+def _node_that_always_gets(reply: Reply, certs_dir: Path, major_version: int) -> CheckingNode:
+    node = CheckingNode(certs_dir, major_version=major_version)
+    node.containerd.replies_for_tag[REGISTRY_API] = reply
+    node.containerd.reply_for_random_name = reply
+    return node
 
 
 @with_both_versions
@@ -93,10 +86,10 @@ def _containerd_that_always_gets(reply: Reply, certs_dir: Path, major_version: i
 def test_a_clear_error_means_the_same_with_and_without_a_secret(
     tmp_path: Path, major_version: int, reply: Reply, result: CheckResult
 ) -> None:
-    containerd = _containerd_that_always_gets(reply, tmp_path, major_version)
+    node = _node_that_always_gets(reply, tmp_path, major_version)
 
-    assert containerd.check(secret=SECRET) is result
-    assert containerd.check(secret=None) is result
+    assert node.check(secret=SECRET) is result
+    assert node.check(secret=None) is result
 
 
 @with_both_versions
@@ -105,20 +98,20 @@ def test_an_ambiguous_error_is_no_outage_in_a_check_with_a_secret(
     tmp_path: Path, major_version: int, reply: Reply, result_without_secret: CheckResult
 ) -> None:
     """Some token services respond 500 to a wrong password, and some proxies hang up."""
-    containerd = _containerd_that_always_gets(reply, tmp_path, major_version)
+    node = _node_that_always_gets(reply, tmp_path, major_version)
 
-    assert containerd.check(secret=SECRET) is GOT_UNCLEAR_ERROR
-    assert containerd.check(secret=None) is result_without_secret
+    assert node.check(secret=SECRET) is GOT_UNCLEAR_ERROR
+    assert node.check(secret=None) is result_without_secret
 
 
 @with_both_versions
 @pytest.mark.parametrize("reply", [*CLEAR_ERRORS, *AMBIGUOUS_ERRORS])
 def test_the_password_appears_in_no_log_line_and_no_report(tmp_path: Path, major_version: int, reply: Reply) -> None:
     """The texts of several of these errors quote the password."""
-    containerd = _containerd_that_always_gets(reply, tmp_path, major_version)
+    node = _node_that_always_gets(reply, tmp_path, major_version)
 
     with capture_logs() as lines:
-        report = containerd.checker(TAG, TIMEOUT_S, SECRET)
+        report = node.checker(TAG, TIMEOUT_S, SECRET)
 
     assert lines
     assert SECRET.password not in repr((lines, report, SECRET))
@@ -141,7 +134,7 @@ def test_the_password_appears_in_no_log_line_and_no_report(tmp_path: Path, major
 def test_a_secret_may_go_only_to_the_address_of_the_last_entry(
     tmp_path: Path, address: str, may_receive_secret: bool
 ) -> None:
-    checker = FakeContainerd(tmp_path, hosts_toml=f'ca = "a.crt"\n{ONLY_REGISTRY}').checker
+    checker = CheckingNode(tmp_path, hosts_toml=f'ca = "a.crt"\n{ONLY_REGISTRY}').checker
 
     assert checker.may_receive_secret(TAG, address) is may_receive_secret
 
@@ -155,10 +148,10 @@ def test_a_secret_may_go_only_to_the_address_of_the_last_entry(
 )
 def test_no_secret_is_used_without_a_last_entry_on_loopback(tmp_path: Path, registry: str, mirror_address: str) -> None:
     """The secret would leave the node. A registry without a hosts.toml of its own has no last entry at all."""
-    containerd = FakeContainerd(tmp_path, mirror_address=mirror_address)
+    node = CheckingNode(tmp_path, mirror_address=mirror_address)
     key = replace(TAG, registry=registry)
 
-    assert not containerd.checker.may_receive_secret(key, mirror_address)
-    assert containerd.check(key, secret=SECRET) is NO_RESULT
-    assert containerd.transfers == []
-    assert containerd.pulls == []
+    assert not node.checker.may_receive_secret(key, mirror_address)
+    assert node.check(key, secret=SECRET) is NO_RESULT
+    assert node.containerd.transfers == []
+    assert node.containerd.pulls == []

@@ -5,11 +5,11 @@ after a pull has failed, the mirror (Rykte on this node) *checks* the registry e
 row are an *outage*. If checks fail at 5, 7, 9, 11, 13 and 15 s, the outage begins at 15 s.
 
 A 5xx, a timeout, a failed connection and an expired certificate are failures. Any other response, even a 401, ends the
-row. A failure counts for the checked name and for the whole registry, but only for the pull secret that the check has
-used.
+series. A failure counts for the checked name and for the whole registry, but only for the pull secret that the check
+has used.
 
-All times are seconds after a failed pull. By default, a check is for `TAG`, has no secret (`ANONYMOUS`), and takes no
-time.
+Times are in seconds, and a failed pull begins at 0. By default, a check is for `TAG`, has no secret (`ANONYMOUS`), and
+takes no time.
 """
 
 from collections.abc import Iterable
@@ -19,7 +19,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from app.oci.key import Digest, Key, parse_image_name
-from app.upstream.health import ANONYMOUS, ATTEMPT_TTL_S, CHECK_TIMEOUT_S, MIN_OUTAGE_S, RegistryHealth
+from app.upstream.health import ANONYMOUS, ATTEMPT_TTL_S, CHECK_TIMEOUT_S, MIN_OUTAGE_S, WHOLE_REGISTRY, RegistryHealth
 from app.upstream.result import CheckReport, CheckResult
 from tests.app.upstream.check_results import (
     GOT_5XX,
@@ -31,8 +31,6 @@ from tests.app.upstream.check_results import (
 TAG = parse_image_name("a.test/app:v1")
 OTHER_TAG = parse_image_name("a.test/other:v1")
 MANIFEST = Key("a.test", "app", Digest.of(b"manifest"))
-#: Pass this in place of a name to ask about the whole registry.
-WHOLE_REGISTRY = None
 #: A check that hangs for this long is an outage by itself.
 LONG_HANG_S = 15
 
@@ -174,13 +172,14 @@ def test_failed_checks_make_no_tag_suspect_without_a_failed_pull() -> None:
 
 
 def test_a_failed_pull_makes_a_tag_suspect_only_for_some_minutes() -> None:
-    health = _after_failed_pull(failed_checks_at=range(5, 400, 2))  # the checks fail beyond `ATTEMPT_TTL_S` (360 s)
+    health = _after_failed_pull(failed_checks_at=range(5, 400, 2))  # the checks fail beyond `ATTEMPT_TTL_S`
 
     assert health.is_suspect(TAG, now=ATTEMPT_TTL_S - 1)
     assert not health.is_suspect(TAG, now=ATTEMPT_TTL_S + 1)
 
 
-# -- the end of an outage: any response or successful pull that is newer than the failures --
+# -- the end of an outage: a response or a successful pull (`record_pull`) that is newer than the failures --
+# A response clears the checked name and the whole registry, for the check's secret. Other failed names stay failed.
 
 
 def test_a_check_without_a_result_ends_no_outage() -> None:

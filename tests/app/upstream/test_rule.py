@@ -1,9 +1,11 @@
 """Tests for `TagRule`, which lets the cluster resolve a tag to a digest while the registry is down.
 
-Normally the registry resolves a tag, since only it knows whether the tag has moved. containerd asks the mirror (Rykte
-on this node) first, which leaves the tag to the registry. If containerd gets an error there, it comes back to the
-mirror. The mirror has not seen the error, so it has containerd ask the registry again: a *check*. If checks fail for
-10 s, that is an *outage*, and the mirror responds with a digest that some node has.
+Normally the registry resolves a tag, since only it knows whether the tag has moved. When the registry is down:
+
+1. containerd asks the mirror (Rykte on this node) for the tag. The mirror declines.
+2. containerd asks the registry, gets an error, and comes back to the mirror.
+3. The mirror has not seen that error, so it lets containerd ask the registry again: a *check*.
+4. If checks fail for 10 s, that is an *outage*, and the mirror responds with a digest that some node has.
 
 The node has `OLD_IMAGE` under `TAG`, which is also the tag that a test pulls by default. Each check gets
 `node.upstream.result`. After `begin_outage`, the registry hangs, so that result is a timeout.
@@ -15,7 +17,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from app.oci.entry import Entry
-from app.upstream.result import CheckResult
+from app.upstream.result import CheckReport, CheckResult
 from tests.app.upstream.check_results import (
     GOT_5XX,
     GOT_EXPIRED_CERTIFICATE,
@@ -30,6 +32,7 @@ from tests.app.upstream.resolving_node import (
     TAG,
     TAG_ON_NO_NODE,
     MakeNode,
+    ResolvingNode,
     TagOutcome,
 )
 
@@ -49,7 +52,7 @@ def test_in_an_outage_the_cluster_resolves_only_the_tags_that_some_node_has(make
     assert line["confirmed_s_ago"] == HOLDERS_CONFIRMATION_AGE_S
 
 
-def test_an_attempt_waits_for_a_check_only_if_some_node_has_its_tag(make_node: MakeNode) -> None:
+def test_a_pull_looks_for_an_outage_only_if_some_node_has_its_tag(make_node: MakeNode) -> None:
     """No outage is known yet. A check that finds one can save the pull only if the cluster has the image."""
     node = make_node()
     node.upstream.result = TIMED_OUT
@@ -62,11 +65,14 @@ def test_an_attempt_waits_for_a_check_only_if_some_node_has_its_tag(make_node: M
 
 # -- certificates --
 
-#: This name has had no check of its own, so its `last_report` is that of an outage of the whole registry, if any.
-OTHER_NAME_IN_REGISTRY = replace(TAG, reference=OLD_IMAGE.digest)
+
+def _report_of_whole_registry(node: ResolvingNode) -> CheckReport | None:
+    """Return the last check of the registry's outage, if it has one. That is the report for any unchecked name."""
+    unchecked_name = replace(TAG, reference=OLD_IMAGE.digest)
+    return node.upstream.registries.last_report(unchecked_name)
 
 
-def test_an_expired_certificate_continues_an_outage_with_its_own_error(make_node: MakeNode) -> None:
+def test_an_expired_certificate_continues_an_outage_and_becomes_its_cause(make_node: MakeNode) -> None:
     """An expired certificate is a fault of the registry, so it counts like the timeouts before it."""
     node = make_node()
     node.upstream.begin_outage(found_by_pull_of=TAG_ON_NO_NODE)
@@ -76,7 +82,7 @@ def test_an_expired_certificate_continues_an_outage_with_its_own_error(make_node
     assert node.pull_with_registry_error() is TagOutcome.RESOLVED_IN_OUTAGE
 
     assert node.upstream.registries.errors() == {"docker.io": "x509"}
-    assert node.upstream.registries.last_report(OTHER_NAME_IN_REGISTRY).error == "x509"
+    assert _report_of_whole_registry(node).error == "x509"
 
 
 def test_a_certificate_from_an_unknown_ca_ends_an_outage(make_node: MakeNode) -> None:
@@ -89,7 +95,7 @@ def test_a_certificate_from_an_unknown_ca_ends_an_outage(make_node: MakeNode) ->
     assert node.pull_with_registry_error() is TagOutcome.LEFT_TO_REGISTRY
 
     assert node.upstream.registries.errors() == {}
-    assert node.upstream.registries.last_report(OTHER_NAME_IN_REGISTRY) is None
+    assert _report_of_whole_registry(node) is None
 
 
 # -- a registry's name in capitals --
@@ -114,8 +120,8 @@ def test_a_tag_belongs_to_its_spelling(make_node: MakeNode) -> None:
 
 
 # -- the mirror's entries in hosts.toml --
-# `PLAIN` stands before the registry, and `LAST` behind it. A node that can't list the mirror twice has only `SINGLE`,
-# before the registry. Other hosts, such as a cache, may stand beside the registry, unless it `is_only_host`.
+# `PLAIN` is the entry before the registry (step 1), and `LAST` the one after it (step 2). A node that can't list the
+# mirror twice has only `SINGLE`, before the registry. `is_only_host` means that no cache is listed beside the registry.
 
 
 @pytest.mark.parametrize("entry", [Entry.PLAIN, Entry.SINGLE, Entry.LAST])
@@ -131,27 +137,38 @@ def test_a_tag_stays_with_the_registry_in_an_outage_unless_its_own_check_fails(
     assert node.request_tag(entry=entry) is TagOutcome.LEFT_TO_REGISTRY
 
 
+def _node_whose_registry_fails_fast(make_node: MakeNode, *, is_only_host: bool) -> ResolvingNode:
+    """Return a node that knows of an outage, in which the registry responds at once with a 5xx."""
+    node = make_node(stale=ALL_TAGS)  # so that the tests show that even `--stale-tags` does not skip the registry
+    node.upstream.is_only_host = is_only_host
+    node.upstream.begin_outage(found_by_pull_of=TAG)
+
+    # The registry stops hanging and fails fast instead, which the mirror sees in its next check.
+    node.upstream.result = GOT_5XX
+    node.upstream.registries.check_for_request(TAG, was_at_registry=True)
+    assert node.upstream.registries.is_down(TAG)
+    return node
+
+
 @pytest.mark.parametrize(
     ("entry", "is_only_host", "outcome"),
     [
         pytest.param(Entry.PLAIN, True, TagOutcome.LEFT_TO_REGISTRY, id="before the registry"),
         pytest.param(Entry.SINGLE, False, TagOutcome.LEFT_TO_REGISTRY, id="single entry before several hosts"),
-        pytest.param(Entry.SINGLE, True, TagOutcome.RESOLVED_IN_OUTAGE, id="single entry before one host"),
         pytest.param(Entry.LAST, False, TagOutcome.RESOLVED_IN_OUTAGE, id="after the registry"),
     ],
 )
 def test_a_registry_that_fails_fast_is_asked_first_despite_its_outage(
     make_node: MakeNode, entry: Entry, is_only_host: bool, outcome: TagOutcome
 ) -> None:
-    """A quick error costs the pull little, and the real request may work where checks fail.
-
-    The exception is a single entry before one host, since the request would never come back to the mirror.
-    """
-    node = make_node(stale=ALL_TAGS)  # not even `--stale-tags` lets a pull skip the registry
-    node.upstream.is_only_host = is_only_host
-    node.upstream.begin_outage(found_by_pull_of=TAG)
-    node.upstream.result = GOT_5XX  # from now on, the registry fails fast and no longer hangs
-    node.upstream.registries.check_for_request(TAG, was_at_registry=True)  # and the mirror sees that
-    assert node.upstream.registries.is_down(TAG)
+    """A quick error costs the pull little, and the real request may work where checks fail."""
+    node = _node_whose_registry_fails_fast(make_node, is_only_host=is_only_host)
 
     assert node.request_tag(entry=entry) is outcome
+
+
+def test_a_single_entry_before_the_only_host_skips_a_registry_that_fails_fast(make_node: MakeNode) -> None:
+    """The request would never come back to the mirror, so the pull would fail."""
+    node = _node_whose_registry_fails_fast(make_node, is_only_host=True)
+
+    assert node.request_tag(entry=Entry.SINGLE) is TagOutcome.RESOLVED_IN_OUTAGE

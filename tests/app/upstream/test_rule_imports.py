@@ -3,7 +3,7 @@
 The nodes resolve a tag that matches `--immutable-tags` among themselves, and prefer the image that the registry has
 named most recently for that tag: the one with the latest *confirmation*. An imported image has no confirmation, so
 another node's image from last week would beat an import from an hour ago. To prevent that, the other image wins only if
-its confirmation is more recent than the import.
+its confirmation is more recent than the import. `import_age_s` returns the seconds since the import, or infinity.
 
 An archive usually names its image in an annotation, which shows that the image was imported. But the first pull removes
 that annotation, so an image without any confirmation counts as an import too.
@@ -32,7 +32,7 @@ NO_IMPORT = inf
 
 
 def _store_tag(node: ResolvingNode, *, has_import_annotation: bool, confirmed_s_ago: float | None) -> None:
-    """Let the node have stored `TAG` some seconds ago (`STORED_S_AGO`)."""
+    """Store `TAG`, and record when the registry has confirmed it, if ever."""
     record = Image(NAME, OLD_IMAGE.target, updated_at=node.clock.now - STORED_S_AGO, is_imported=has_import_annotation)
     node.store.inventory.put_image(record)
     node.rule.confirmations.record_confirmation(TAG, OLD_IMAGE.digest, confirmed_s_ago)
@@ -58,7 +58,7 @@ def test_a_tag_counts_as_imported_if_it_has_the_annotation_or_was_never_confirme
 
 
 def test_a_tag_that_is_not_immutable_has_no_import_age(make_node: MakeNode) -> None:
-    node = make_node(immutable=NO_TAG)
+    node = make_node(immutable=NO_TAG)  # a pattern that matches nothing
 
     _store_tag(node, has_import_annotation=True, confirmed_s_ago=NEVER)
 
