@@ -1,10 +1,14 @@
-"""How the simulated containerd responds when Rykte uses it to *check* whether a registry is down.
+"""How the simulated containerd responds when its mirror (Rykte) uses it to *check* whether a registry is down.
 
-Rykte lets containerd begin a download that must fail, and reads in the error what the registry has responded. So the
-texts here are those of the real releases. Rykte can ask in two ways:
+A check must download nothing. So the mirror begins a download that has to fail, and reads in the error what the
+registry has responded. That is why the texts here are those of the real releases. There are two ways to fail:
 
-- by a pull over CRI, the API that the kubelet uses. It asks the servers of containerd's usual hosts.toml.
-- by a request to containerd's transfer service, which reads the hosts.toml files of a directory that Rykte names.
+- A *pull* goes through CRI, the API that the kubelet uses, and asks the same servers as a pod's pull. It fails because
+  the mirror has made up a random name, which no image has.
+- A *transfer* (containerd 2) asks the servers that are listed in `host_dir`, a directory of the mirror's choice. It may
+  use the image's real name, and still fails, because the mirror names no platform to unpack.
+
+The mirror also makes transfers from a made-up registry, only to learn whether containerd can read `host_dir`.
 """
 
 from collections.abc import Sequence
@@ -20,7 +24,7 @@ from lab.simulation.pulls.store import ModelStore
 
 
 class ModelChecks:
-    """Runs the checks of one containerd. `servers` are those of its usual hosts.toml."""
+    """Runs the checks of one containerd. `servers` are the entries of the hosts.toml that its pods' pulls use."""
 
     def __init__(self, host: Host, servers: Sequence[HostEntry], store: ModelStore) -> None:
         self._host = host
@@ -31,22 +35,26 @@ class ModelChecks:
         self.count_with_secret = 0
 
     def check_by_pull(self, name: str, secret: Secret) -> str:
-        """Pull a check's random name over CRI, and return the error. `tests/integration/test_check.py` pins it."""
+        """Pull a random name, and return the error."""
+        # Like any pull, it holds a lease, which protects its blobs from garbage collection. The mirror watches those.
         with self._store.new_lease():
             digest, error = self._resolve(name, self._servers, secret)
         assert not digest, f"a check would download {name}"
         return f'failed to pull and unpack image "{name}": failed to resolve reference "{name}": {error}'
 
     def check_by_transfer(self, name: str, host_dir: str, secret: Secret) -> str:
-        """Return the error of a transfer that can unpack no platform. It uses its caller's lease."""
+        """Make a transfer, and return the error. Unlike a pull, it creates no lease of its own."""
         assert self._host.release >= (2, 0), "containerd 1.x has no transfers that read `host_dir`"
-        servers = read_entries(host_dir, name.partition("/")[0])
+        registry_name = name.partition("/")[0]
+        servers = read_entries(host_dir, registry_name)
+
         digest, error = self._resolve(name, servers, secret)
         if not digest:
             return f"failed to resolve image: {error}"
 
-        # The name exists. An image verifier, if there is one, rejects it before the transfer gets to the unpacking.
-        if self._host.verifies_s:
+        # The name exists. A plug-in that verifies signatures ("bindir") would reject the image before it is unpacked.
+        has_image_verifier = self._host.verifies_s > 0
+        if has_image_verifier:
             gevent.sleep(self._host.verifies_s)
             reason = "dial tcp: lookup signatures.test: no such host"
             return f"image verifier bindir blocked pull of {name} with digest {digest} for reason: {reason}"
@@ -54,8 +62,8 @@ class ModelChecks:
 
     def _resolve(self, name: str, servers: Sequence[HostEntry], secret: Secret) -> tuple[str, str]:
         """Resolve a check's name. Return the digest and the error, one of which is empty."""
-        asks_registry = name.startswith(f"{registry.NAME}/")  # unlike the transfer that only tests a `host_dir`
-        if asks_registry:
+        is_real_registry = name.startswith(f"{registry.NAME}/")
+        if is_real_registry:
             self.count += 1
             if secret is not Secret.NONE:
                 self.count_with_secret += 1
@@ -68,7 +76,8 @@ class ModelChecks:
                     response.release()
                     break
 
-        if asks_registry and self._host.check_error:
+        # A scenario may force an error on all checks. They still make their request, which takes its usual time.
+        if is_real_registry and self._host.check_error:
             return "", self._host.check_error
         if response is None:
             return "", client.error

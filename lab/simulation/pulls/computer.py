@@ -1,4 +1,4 @@
-"""Puts together one host of a scenario for the time in which the simulation runs.
+"""Builds the running computer for one `Host`, which is only a scenario's description of it.
 
 A `Computer` has a machine in the simulated network, a model of containerd, and a *mirror*: Rykte's real process,
 through which containerd pulls. Three further parts act on these: the `kubelet` starts the pulls, the `observer` reads
@@ -38,7 +38,7 @@ _TOKEN = bearer_header(http_key(CLUSTER_KEY))
 
 
 class Computer:
-    """The host with this `number` in `Scenario.hosts`, as `host` describes it. Its mirror starts at once."""
+    """Runs `host`, which has this `number` in `Scenario.hosts`. If the scenario has mirrors, it starts one at once."""
 
     def __init__(self, world: "World", number: int, host: Host) -> None:
         self.number = number
@@ -102,7 +102,7 @@ class Computer:
         return replace(config, engine="model")  # `World` registers the model of the gossip under this name
 
     def _keep_varying_link_speed(self, rng: Random) -> None:
-        """Change the link's speed at random, now and again about once a second."""
+        """Change the link's speed at random, and repeat that about once a second."""
         self.machine.speed_share = 1 - rng.uniform(0, self._host.max_speed_loss)
         KERNEL.call_later(rng.expovariate(1.0), self._keep_varying_link_speed, rng)
 

@@ -4,7 +4,7 @@ All of a mirror's state is in a `Node`, which has two HTTP applications. The reg
 mirrors, is served on a simulated socket. The admin API, for operators, usually needs no port, since `admin_api.py`
 calls it directly.
 
-Import this only after `kernel.install` and `network.install`.
+Import this only after `kernel.install` and `network.install`, or the product would keep the real clock and sockets.
 """
 
 import socket
@@ -61,8 +61,11 @@ class Mirror:
 
     def stop(self) -> None:
         """Stop the mirror like SIGTERM, and wait for its end."""
+        # The event is set inside the mirror's process, so that the greenlet that it wakes belongs to that process too.
         self.process.call_later(0.0, self._stop_requested.set)
         wait_for_greenlets([self._main_greenlet])
+
+        # As after a real exit, no timer or socket that the node has left behind may act any more.
         self.process.kill()
 
     @contextmanager
@@ -79,7 +82,7 @@ class Mirror:
     def _run(self, config: Config) -> None:
         """Start the node, serve until `stop`, and stop it, in the same order as the product's `Worker._run_service`."""
         node = self.node = Node(config)
-        # The simulated gossip needs no socket. This one is only for other mirrors that test their connectivity.
+        # The simulated gossip needs no socket, but other mirrors connect to its port to test their connectivity.
         gossip_socket = socket.create_server(config.gossip_addr)
         options = self._listener_options(_MAX_REGISTRY_CONNECTIONS)
         listener = self._build_listener(node.registry_addr, node.registry_app, _HTTP_SETTINGS, **options)

@@ -30,7 +30,7 @@ ZEROS = memoryview(bytes(128 << 20))
 class Socket:
     """Replaces `_socket.socket`, on which gevent builds its sockets. It never blocks.
 
-    Only TCP is simulated. Any other socket reports a successful connection to whatever address, and carries nothing.
+    Only TCP is simulated. Any other socket reports a successful connection to whatever address, but can't send.
     """
 
     def __init__(
@@ -132,8 +132,8 @@ def _sendfile(target: int, file: int, offset: int, max_bytes: int) -> int:
     zero_count = max(0, size - TAIL_BYTES)
     tail = os.pread(file, size - zero_count, offset + zero_count)
 
-    # A machine that `sends_wrong_bytes` changes the last byte of each blob. The end of the file need not be that byte,
-    # since the file may still be growing. But then it is a zero, and the last byte of a blob never is.
+    # A machine that `sends_wrong_bytes` changes the last byte of each blob, which is never a zero. That tells it from
+    # the end of a file that is still growing, and so far has only zeros.
     reaches_end_of_file = offset + size == os.fstat(file).st_size
     has_last_byte = reaches_end_of_file and len(tail) > 0 and tail[-1] != 0
     if endpoint.machine.sends_wrong_bytes and has_last_byte:

@@ -10,7 +10,8 @@ pull app:v1 at the same moment, for example, the mirror may see one pull or two.
 
 1. The list never shows more failures than there were, since a false alarm sends an operator on a search.
 2. In the end, no entry is still running, and each entry that is "done" names an image that the host has pulled.
-3. Each successful pull that had something to download has an entry. Pulls that overlap may share one.
+3. Each successful pull that had something to download has an entry, though pulls that overlap may share one. There are
+   never more entries that are "done" than successful pulls.
 4. Each failed download has an entry, unless the mirror could confuse it with another pull.
 
 A mirror that was stopped or frozen has missed or forgotten some pulls, so only rule 1 applies to it.
@@ -143,7 +144,10 @@ def _count_entries(listing: Listing, name: str, *, state: str) -> int:
 
 
 def _missing_failures(listing: Listing, attempts: Sequence[Attempt], name: str) -> Iterator[str]:
-    """Yield a message if this name has too few entries that are "failed". A successful retry must not replace them."""
+    """Yield a message if this name has too few entries that are "failed".
+
+    A cancelled pull has failed too. Its entry must remain even if a retry succeeds.
+    """
     failures = [attempt for attempt in attempts if attempt.name == name and attempt.ending is not Ending.DONE]
     failed_downloads = [failure for failure in failures if failure.has_layer_bytes]
     unmistakable = [failure for failure in failed_downloads if not _is_confusable(failure, attempts)]
