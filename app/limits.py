@@ -1,4 +1,4 @@
-"""The limits that several packages must agree on: two of containerd's, and two of our own."""
+"""The limits that several packages must agree on: two of containerd's, and some of our own."""
 
 _MIB = 1024 * 1024
 
@@ -13,3 +13,9 @@ MAX_VERIFY_FIRST_BYTES = 4 * _MIB
 #: Content up to this size needs hardly any bandwidth, so a node sends it to many peers at once. Larger content counts
 #: against the node's upload limit, and may be passed on while the node is still downloading it.
 SMALL_BYTES = 1 * _MIB
+
+#: The crash of a worker or a container is reported for this long.
+CRASH_TTL_S = 3600
+#: Fewer restarts are no fault: the machine may have been paused, or have got a new address. A fault fails the doctor,
+#: so a single mishap would otherwise hold up an upgrade for as long as it is reported.
+MIN_RESTARTS_FOR_FAULT = 3
