@@ -62,6 +62,10 @@ class BlobSearch:
         if self._node.health.why_not_ready() is not None:
             return False
 
+        # We can't see what a mirror of another protocol version has.
+        if self._node.directory.has_other_protocol:
+            return False
+
         possible_holders = [*self._node.directory.candidates(blob.fingerprint), *self._peers_without_filter]
         if len(possible_holders) > _MAX_ASKED_PEERS:
             return False

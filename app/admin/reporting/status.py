@@ -31,7 +31,7 @@ from app.local.verifier import Verifier
 from app.net.address import host_port
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key
-from app.peers.tags import latest_starts, node_name_of, registry_port, zone
+from app.peers.tags import is_other_version, latest_starts, node_name_of, registry_port, zone
 from app.telemetry.metrics import Metrics, sum_series
 from app.upstream.registries import Registries
 from gossip.membership import Engine, Member
@@ -189,6 +189,7 @@ class NodeStatus:
             keys=keys,
             age_s=age_s,
             misses=misses,
+            has_other_protocol=is_other_version(member, self.membership.local()),
         )
 
     # -- the metrics --

@@ -31,6 +31,7 @@ class FakeDirectory:
     holders: dict[int, Sequence[Member]] = field(default_factory=dict)
     #: The state of each member's filter, by the member's name.
     rows: dict[str, FilterStatus] = field(default_factory=dict)
+    has_other_protocol: bool = False
 
     def candidates(self, fingerprint: int) -> Sequence[Member]:
         return self.holders.get(fingerprint, ())

@@ -39,10 +39,11 @@ class Cluster:
         for name in names:
             self.start(name)
 
-    def start(self, name: str) -> None:
+    def start(self, name: str, *, protocol: str = "3") -> None:
         """Start or restart a node's mirror, which is then the youngest member."""
         self.clock.now += 1
-        member = Member(name, "10.0.0.1", 1, MemberState.ALIVE, {"since": f"{self.clock.now:.0f}"})
+        tags = {"v": protocol, "http": "7950", "since": f"{self.clock.now:.0f}"}
+        member = Member(name, "10.0.0.1", 1, MemberState.ALIVE, tags)
         self.members[name] = member
         membership = SimpleNamespace(members=lambda: list(self.members.values()), local=lambda: member)
         self.nodes[name] = RateExchange(membership, self, self.clock)

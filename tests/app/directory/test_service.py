@@ -11,6 +11,7 @@ instead of HTTP. The fixture `cluster` is empty at first, and `holder` adds a no
 
 import random
 from collections.abc import Iterator
+from dataclasses import replace
 from types import SimpleNamespace
 
 import gevent
@@ -134,6 +135,20 @@ def test_a_new_node_gets_the_existing_keys(cluster: Cluster, holder: Node) -> No
     status = joiner.service.filter_status(holder.membership.local())
     assert status is not None
     assert status.keys == 1
+
+
+def test_a_node_among_mirrors_of_another_protocol_knows_that_and_waits_for_no_filter(cluster: Cluster) -> None:
+    node = cluster.add_node("new")
+    old = Member("old", "10.9.9.9", 7946, MemberState.ALIVE, {**MIRROR_TAGS, "v": "0"})
+
+    node.service.joined(old)
+
+    assert node.service.has_other_protocol
+    assert node.service.wait_synchronised(0.0)
+
+    node.service.left(replace(old, state=MemberState.LEFT))
+
+    assert not node.service.has_other_protocol
 
 
 def test_a_service_learns_of_members_that_joined_before_its_start(cluster: Cluster, holder: Node) -> None:

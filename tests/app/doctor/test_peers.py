@@ -136,6 +136,13 @@ def test_a_peer_with_another_version_is_reported(node: FakeNode) -> None:
     assert_fault(node, "versions-differ", text="n2 (0.0.9)", about=("n2",))
 
 
+def test_a_peer_with_only_another_protocol_is_reported_as_that_and_not_for_its_missing_filter(node: FakeNode) -> None:
+    node.members["n2"] |= {"has_other_protocol": True, "keys": None, "age_s": None}
+
+    assert node.find_faults() == ["versions-differ"]
+    assert_fault(node, "versions-differ", text="another protocol version runs on n2", about=("n2",))
+
+
 def test_a_peer_with_the_name_of_this_node_is_reported(node: FakeNode) -> None:
     _rename_peer(node, "n3", new_name="n1")
 

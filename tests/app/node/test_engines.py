@@ -126,6 +126,11 @@ def test_other_nodes_read_name_port_zone_and_version_from_the_tags() -> None:
     assert member.tags["v"] == "3"
 
 
+@pytest.mark.parametrize("name", ["since", "herd"])
+def test_no_time_is_a_bare_number_for_which_mirrors_of_protocol_2_would_choose_this_node(name: str) -> None:
+    assert not local_tags(_config(), Random(1))[name].isdigit()
+
+
 def test_options_that_are_empty_or_off_have_no_tag() -> None:
     assert set(local_node(_config(), Random(1)).tags) == USUAL_TAGS
     assert "herd" not in local_tags(_config(herd="false"), Random(1))

@@ -51,7 +51,7 @@ def test_a_member_without_the_tag_has_no_port() -> None:
 
 @pytest.mark.parametrize(
     ("text", "expected"),
-    [("1798302900000", 1798302900000), ("0", 0), ("", None), ("-1", None), ("1.5", None), ("9" * 5000, None)],
+    [("@1798302900000", 1798302900000), ("0", 0), ("", None), ("-1", None), ("1.5", None), ("9" * 5000, None)],
     ids=lambda value: str(value)[:20],
 )
 def test_the_start_time_is_a_whole_number_of_milliseconds(text: str, expected: int | None) -> None:

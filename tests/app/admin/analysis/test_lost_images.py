@@ -111,6 +111,13 @@ def test_a_layer_of_several_images_costs_only_one_request() -> None:
     assert peers.asked_peers == ["peer-0"]
 
 
+def test_nothing_is_lost_while_a_mirror_of_another_protocol_version_may_have_it() -> None:
+    node = _node_without_base_layer()
+    node.directory.has_other_protocol = True
+
+    assert _find_problem(node, FakePeers()) == NO_PROBLEM
+
+
 def test_nothing_is_lost_before_the_peers_filters_have_arrived() -> None:
     node = _node_without_base_layer(why_not_ready="waiting for the peers to report their content")
 

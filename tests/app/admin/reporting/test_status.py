@@ -177,4 +177,5 @@ def test_members_show_their_address_and_the_state_of_their_filter() -> None:
         "keys": 165,
         "age_s": 3.1,
         "misses": {"false_positive": 0, "stale": 2},
+        "has_other_protocol": False,
     }
