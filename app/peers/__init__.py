@@ -15,7 +15,8 @@ on a pooled connection, checks the response's head, and records the outcome. The
 3. `health.py` records the peers' failures and ranks them. `liveness.py` tests whether a silent peer's machine is dead.
 
 The other files say what mirrors tell each other: `probe.py` in requests for content, `messages.py` in other messages,
-and `tags.py` in the gossip. `cells.py` divides a very large cluster into groups.
+and `tags.py` in the gossip. `cells.py` divides a very large cluster into groups, and `other_versions.py` follows the
+nodes that are no peers because of their protocol version.
 
 **Terms.**
 

@@ -1,22 +1,29 @@
-"""Today's mirror works beside the mirror of Rykte's previous release, as it must during an upgrade.
+"""Today's mirror runs beside the mirror of Rykte's previous release, as it must during an upgrade or a rollback.
 
 A *mirror* is Rykte's process on a node. It serves images to the node's containerd and to the mirrors of other nodes. A
-rolling upgrade replaces the mirrors one by one, so for a while the two releases must exchange layers, tags and status.
-The tests have one node of each release, and let each node be the sender of an image once, and the receiver once.
+rolling update replaces the mirrors one by one. The two releases have different protocol versions, so they form two
+groups that share one gossip, but no images. No pull may suffer from that, and each release must be able to use what
+the other has left on a node.
 
 The previous mirror runs from its source in git's history, with today's dependencies. Set `RYKTE_TEST_PREVIOUS` to test
-against another commit.
+against another commit. The lab's images are public, so each pull earns a *grant*, the right to get it in an outage.
 """
 
 import os
-from collections.abc import Iterator
+import re
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from app.content.containerd.records import CONFIRMED_LABEL
+from app.upstream.health import MIN_OUTAGE_S
 from lab.nodes.command import run
 from lab.nodes.containerd import Release
-from lab.nodes.herd import download_counts
+from lab.nodes.herd import download_counts, pull_everywhere
 from lab.nodes.holders import wait_until_served
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
@@ -26,131 +33,257 @@ from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until, wait_until_equal
 from tests.integration.pushes import push_image
 
-#: The oldest commit that today's mirror must work with. It stands in for the previous release until a release includes
-#: this commit.
-_FIRST_COMPATIBLE = "a14acdd0b572ca9d368c88a125961a0352b2f36e"
+#: The last commit with the previous protocol version.
+_PREVIOUS_COMMIT = "5227164bd242c51afc26e06cd3c63fc5f4f534ed"
 _GIT = "git", "-C", str(Path(__file__).parents[2])
+_CLOSED_PORT = 1
 
 pytestmark = pytest.mark.containerd("containerd-2")
 in_both_directions = pytest.mark.parametrize(
-    ("sender_name", "receiver_name"),
-    [
-        pytest.param("previous", "today", id="previous-to-today"),
-        pytest.param("today", "previous", id="today-to-previous"),
-    ],
+    ("first", "second"),
+    [pytest.param("previous", "today", id="upgrade"), pytest.param("today", "previous", id="rollback")],
 )
 
 
-def find_previous_release() -> str:
-    """Return the tag of the newest compatible release before the current commit, or else `_FIRST_COMPATIBLE`."""
+@dataclass
+class Cluster:
+    """Four nodes, each of which can run either release."""
+
+    lab: Lab
+    #: What to put before a command so that it runs with the source of `previous` or `today`.
+    launchers: dict[str, tuple[str, ...]]
+
+    def logs(self) -> dict[str, str]:
+        return self.lab.logs()
+
+    def run_command(self, version: str, *arguments: str) -> str:
+        return run(*self.launchers[version], str(COMMAND), *arguments)
+
+    def add_blocks(self, version: str, certs_dir: Path) -> None:
+        arguments = f"mirror add --registry http://{REGISTRY} --mirror http://127.0.0.1:{REGISTRY_PORT}".split()
+        self.run_command(version, *arguments, f"--certs-dir={certs_dir}", f"--key-file={self.lab.key_file}")
+
+    def switch(self, nodes: Sequence[Node], version: str) -> None:
+        """Replace the mirrors of these nodes, and wait until they are ready and all running mirrors know each other."""
+        _stop_mirrors(nodes)
+        for node in nodes:
+            node.rykte.launcher = self.launchers[version]
+            node.rykte.start()
+        for node in nodes:
+            wait_until(f"{node.name} is ready with the release `{version}`", node.rykte.is_ready, timeout_s=90)
+        self.lab.start_mirrors(*(node.name for node in nodes))  # they run already, so this only waits
+
+    def start(self, **node_counts: int) -> list[list[Node]]:
+        """Start a new cluster with this many nodes of each release, the first group first. Return the groups."""
+        unused = list(self.lab.nodes.values())
+        _stop_mirrors(unused)
+        groups = []
+        for version, count in node_counts.items():
+            groups.append([unused.pop(0) for _ in range(count)])
+            self.switch(groups[-1], version)
+        return groups
+
+
+def _stop_mirrors(nodes: Sequence[Node]) -> None:
+    for node in nodes:
+        node.rykte.process.terminate()  # so that they all shut down at the same time
+    for node in nodes:
+        node.rykte.stop()
+
+
+def _export_previous_source(folder: Path) -> tuple[str, ...]:
+    """Write the previous source into the folder, and return the launcher that runs it."""
     is_shallow = run(*_GIT, "rev-parse", "--is-shallow-repository").strip() == "true"
     assert not is_shallow, "this test needs the history: run `git fetch --unshallow --tags`"
-
-    # The current commit may have a tag itself, which does not count.
-    filters = ("--merged=HEAD", "--no-contains=HEAD", f"--contains={_FIRST_COMPATIBLE}")
-    # Without `versionsort.suffix`, git would take v1.0.0-rc.1 for newer than v1.0.0.
-    list_newest_first = ("-c", "versionsort.suffix=-", "tag", "--list", "--sort=-version:refname")
-    tags = run(*_GIT, *list_newest_first, *filters, "v*").split()
-    return tags[0] if tags else _FIRST_COMPATIBLE
-
-
-def export_previous_source(folder: Path) -> None:
-    commit = os.environ.get("RYKTE_TEST_PREVIOUS") or find_previous_release()
+    commit = os.environ.get("RYKTE_TEST_PREVIOUS") or _PREVIOUS_COMMIT
     run(*_GIT, "archive", f"--output={folder}/source.tar", commit, "app", "gossip")
     run("tar", "-xf", f"{folder}/source.tar", "-C", str(folder))
 
-
-def start_previous_mirror(lab: Lab, source: Path) -> None:
-    """Start the mirror of the node `previous` from this source. It writes its own hosts.toml, as in the chart."""
-    with_previous_source = ("env", f"PYTHONPATH={source}")
+    launcher = ("env", f"PYTHONPATH={folder}")
     # `-P` keeps the current directory, which has today's code, off Python's path.
-    imported_file = run(*with_previous_source, str(PYTHON), "-Pc", "import app; print(app.__file__)")
-    assert imported_file.startswith(str(source)), "Python still imports today's code"
-
-    node = lab.nodes["previous"]
-    add_mirror = f"mirror add --registry http://{REGISTRY} --mirror http://127.0.0.1:{REGISTRY_PORT}".split()
-    add_mirror += [f"--certs-dir={node.containerd.certs_dir}", f"--key-file={lab.key_file}"]
-    run(*with_previous_source, str(COMMAND), *add_mirror)
-
-    node.rykte.launcher = with_previous_source
-    node.rykte.start()
-    wait_until("the previous release is compiled and ready", node.rykte.is_ready, timeout_s=60)
+    imported_file = run(*launcher, str(PYTHON), "-Pc", "import app; print(app.__file__)")
+    assert imported_file.startswith(str(folder)), "Python still imports today's code"
+    return launcher
 
 
 @pytest.fixture(scope="module")
-def shared_lab(release: Release, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    """The running nodes `previous` and `today`. The argument `release` is that of their containerds."""
-    source = tmp_path_factory.mktemp("previous")
-    export_previous_source(source)
-    with Lab(release, ("previous", "today")) as lab:
+def cluster(release: Release, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """No mirror runs yet. In all tests, the key and the hosts.toml files are those of the previous release.
+
+    The argument `release` is that of the containerds.
+    """
+    launchers = {"previous": _export_previous_source(tmp_path_factory.mktemp("previous")), "today": ()}
+    with Lab(release, ("n1", "n2", "n3", "n4")) as lab:
+        cluster = Cluster(lab, launchers)
         lab.start_upstream()
         lab.start_containerds()
-        start_previous_mirror(lab, source)
-        lab.start_mirrors()
-        yield lab
+        lab.key_file.write_text(cluster.run_command("previous", "keygen"))
+        for node in lab.nodes.values():
+            cluster.add_blocks("previous", node.containerd.certs_dir)
+        yield cluster
 
 
-def nodes_with_report(at: Node) -> set[str]:
-    """Return the nodes whose status report this node's mirror has read, as it does for `rykte status`.
-
-    A node is listed even if its report is unreadable, but then without a version.
-    """
-    rows = at.rykte.api("nodes?scope=cluster")["nodes"]
-    return {row["node"] for row in rows if row["version"]}
+# -- while the registry works --
 
 
 @in_both_directions
-def test_a_node_joins_the_running_download_of_the_other_release(
-    shared_lab: Lab, sender_name: str, receiver_name: str
+def test_in_a_rollout_each_release_takes_one_copy_and_gives_the_other_no_role(
+    cluster: Cluster, first: str, second: str
 ) -> None:
-    sender = shared_lab.nodes[sender_name]
-    receiver = shared_lab.nodes[receiver_name]
-    repository = f"team/rollout-{sender.name}"
-    image = Image.of(repository, 40 * MEBIBYTE)
-    shared_lab.upstream.push(image, repository, "v1")
+    """The oldest mirror is the aggregator, and each of the eight layers has a random coordinator."""
+    lab = cluster.lab
+    first_group, second_group = cluster.start(**{first: 2, second: 2})
+    image = Image.of(f"rollout-{first}", *[2 * MEBIBYTE] * 8)
+    log_sizes = {node: node.rykte.process.log.stat().st_size for node in lab.nodes.values()}
 
-    shared_lab.upstream.namespace.slow_down(megabit_per_s=40)  # needs 8 s for the layer
+    # A mirror logs only its failed requests, so we let all requests between the groups fail.
+    for senders, receivers in (first_group, second_group), (second_group, first_group):
+        for sender in senders:
+            for receiver in receivers:
+                receiver.namespace.redirect(REGISTRY_PORT, _CLOSED_PORT, source=sender.namespace.address)
+    lab.upstream.namespace.slow_down(megabit_per_s=80)  # needs 3 s for two copies, so that the nodes report its rate
     try:
-        senders_pull = sender.start_pull(f"{repository}:v1", timeout_s=240)
-        wait_until("the sender has the image's config", lambda: sender.has_file(image.config.digest), timeout_s=60)
-        receivers_pull = receiver.start_pull(f"{repository}:v1", timeout_s=240)
-        error_messages = [senders_pull.outcome().message, receivers_pull.outcome().message]
+        error_messages = [pull.outcome().message for (pull,) in pull_everywhere(lab, image).values()]
     finally:
-        shared_lab.upstream.namespace.full_speed()
+        lab.upstream.namespace.full_speed()
+        lab.repair_and_start()
 
-    assert error_messages == ["", ""]  # a pull that succeeds has no message
-    assert receiver.has_whole(image)
-    # The registry has sent the layer only once, so the receiver has got it from the sender.
-    assert download_counts(shared_lab, image) == {image.layers[0].digest: 1}
+    assert error_messages == [""] * 4  # a pull that succeeds has no message
+    for node, log_size in log_sizes.items():
+        assert node.has_whole(image)
+        new_log = node.rykte.process.log.read_bytes()[log_size:].decode()
+        assert re.findall(r"(?:coordinator|aggregator) does not respond.*", new_log) == [], node.name
+    assert set(download_counts(lab, image).values()) == {2}
 
 
 @in_both_directions
-def test_in_an_outage_a_moved_tag_comes_from_the_other_release(
-    shared_lab: Lab, sender_name: str, receiver_name: str
-) -> None:
-    sender = shared_lab.nodes[sender_name]
-    receiver = shared_lab.nodes[receiver_name]
-    repository = f"team/outage-{sender.name}"
+def test_a_rolling_update_proceeds_and_no_pull_fails(cluster: Cluster, first: str, second: str) -> None:
+    (nodes,) = cluster.start(**{first: 3})
+    repository = f"rolling-{first}"
+
+    for replaced in nodes:
+        cluster.switch([replaced], second)  # fails unless the mirror gets ready
+
+        image = push_image(cluster.lab, repository, seed=replaced.name)
+        for node, reference in zip(nodes, (":main", f"@{image.digest}", ":main"), strict=True):
+            node.pull(repository + reference)
+            assert node.has_whole(image)
+
+
+# -- what operators see --
+
+
+def node_states(at: Node) -> dict[str, str]:
+    """Return the states that `rykte status --cluster` shows."""
+    return {row["node"]: row["state"] for row in at.rykte.api("nodes?scope=cluster")["nodes"]}
+
+
+def findings_about_peers(at: Node) -> dict[str, str]:
+    findings = at.rykte.diagnose()["findings"]
+    return {finding["name"]: finding["what"] for finding in findings if finding["topic"] == "peers"}
+
+
+def test_the_status_of_each_release_names_the_nodes_that_it_leaves_out(cluster: Cluster) -> None:
+    (old,), (new,) = cluster.start(previous=1, today=1)
+
+    for node, other in (old, new), (new, old):
+        wait_until(
+            f"{node.name} lists {other.name} as a node of another version",
+            partial(node_states, node),
+            satisfies=lambda states, name=other.name: states.get(name) == "other_version",
+        )
+
+
+def test_the_doctor_reports_the_other_protocol_and_no_other_fault_of_peers(cluster: Cluster) -> None:
+    (old,), (new, _) = cluster.start(previous=1, today=2)
+
+    findings = findings_about_peers(at=new)
+
+    assert set(findings) == {"versions-differ"}
+    assert f"another protocol version runs on {old.name}" in findings["versions-differ"]
+    assert set(findings_about_peers(at=old)) <= {"versions-differ"}  # it sees only the version of the program
+
+
+# -- in an outage --
+
+
+def test_in_a_mixed_cluster_a_digest_starts_and_a_moved_tag_gives_no_old_image(cluster: Cluster) -> None:
+    """Only a node of the previous release has the tag's new image, and today's mirrors can't see that."""
+    lab = cluster.lab
+    (old,), (holder, puller) = cluster.start(previous=1, today=2)
+    outdated = push_image(lab, "moved", "outdated")
+    holder.pull("moved:main")
+    wait_until_served("moved:main", holder=holder, at=puller)
+    push_image(lab, "moved", "latest")
+    old.pull("moved:main")
+
+    with lab.registry_refusing_connections():
+        puller.pull(f"moved@{outdated.digest}")
+        assert puller.has_whole(outdated)
+
+        # The second attempt comes when the failures have lasted long enough for an outage.
+        assert not puller.try_pull("moved:main").ok
+        time.sleep(MIN_OUTAGE_S + 2)
+        assert not puller.try_pull("moved:main").ok
+
+        # This shows that nothing but the other version has kept the cluster from resolving the tag.
+        old.rykte.stop()
+        wait_until_equal("the live members", puller.rykte.alive_members, {holder.name, puller.name})
+        puller.pull("moved:main")
+
+
+# -- what a release has left on the nodes --
+
+
+def own_labels(node: Node) -> set[str]:
+    """Return the labels that mirrors have put on containerd's content, with their values."""
+    return set(re.findall(r"[\w./]*rykte\.[^,\s]+", node.containerd.ctr("content", "list")))
+
+
+@in_both_directions
+def test_the_labels_of_one_release_decide_an_outage_of_the_other(cluster: Cluster, first: str, second: str) -> None:
+    """The tag moves and returns. Only a label says that the older download is the image that was confirmed last."""
+    lab = cluster.lab
+    (nodes,) = cluster.start(**{first: 3})
+    holder, other_holder, puller = nodes
+    repository = f"labels-{first}"
     reference = f"{repository}:main"
+    for node, seed in (holder, "restored"), (other_holder, "withdrawn"), (holder, "restored"):
+        image = push_image(lab, repository, seed)
+        labels_before = own_labels(node)
+        node.pull(reference)
+        wait_until(
+            f"{node.name} has saved the confirmation of the tag",
+            lambda node=node, before=labels_before: own_labels(node) - before,
+            satisfies=lambda labels: any(label.startswith(CONFIRMED_LABEL) for label in labels),
+        )
+    labels = own_labels(holder)
 
-    # The receiver pulls the tag. Then the tag moves, and only the sender pulls the new image.
-    push_image(shared_lab, repository, "old")
-    receiver.pull(reference)
-    new_image = push_image(shared_lab, repository, "new")
-    sender.pull(reference)
-    wait_until_served(reference, *new_image.digests, holder=sender, at=receiver)
+    cluster.start(**{second: 3})
+    for node in holder, other_holder:
+        wait_until_served(reference, holder=node, at=puller)
+    with lab.registry_refusing_connections():
+        puller.pull(reference)
 
-    with shared_lab.registry_refusing_connections():
-        receiver.pull(reference)
-
-    assert receiver.points_to(reference) == new_image.digest
-    assert receiver.has_whole(new_image)
+    assert puller.points_to(reference) == image.digest
+    assert puller.has_whole(image)
+    assert labels <= own_labels(holder)
 
 
-def test_each_release_reads_the_status_report_of_the_other_release(shared_lab: Lab) -> None:
-    wait_until_equal(
-        "the reports that each node has",
-        lambda: {name: nodes_with_report(at=node) for name, node in shared_lab.nodes.items()},
-        {"previous": {"previous", "today"}, "today": {"previous", "today"}},
-        timeout_s=30,
-    )
+@in_both_directions
+def test_one_release_replaces_and_removes_the_blocks_of_the_other(
+    cluster: Cluster, tmp_path: Path, first: str, second: str
+) -> None:
+    hosts_toml = tmp_path / REGISTRY / "hosts.toml"
+    hosts_toml.parent.mkdir()
+    operators_text = f'# ours\nserver = "http://{REGISTRY}"\n\n[host."http://cache.test"]\ncapabilities = ["pull"]\n'
+    hosts_toml.write_text(operators_text)
+    cluster.add_blocks(second, tmp_path)
+    after_install = hosts_toml.read_text()
+    cluster.run_command(first, "mirror", "remove", f"--certs-dir={tmp_path}")
+    assert hosts_toml.read_text() == operators_text
+
+    cluster.add_blocks(first, tmp_path)
+    cluster.add_blocks(second, tmp_path)
+
+    assert hosts_toml.read_text() == after_install

@@ -325,6 +325,13 @@ def test_only_the_first_running_mirrors_by_name_are_candidates() -> None:
     assert candidates == mirrors[:MAX_CANDIDATES]
 
 
+def test_mirrors_of_all_protocol_versions_share_the_places_of_the_candidates() -> None:
+    old_mirrors = _nine_members("a", MemberState.ALIVE, tags={"http": "5000", "v": "2"})
+    new_mirror = Member("b", "10.0.0.1", 7946, MemberState.ALIVE, {"http": "5000", "v": "3"})
+
+    assert not is_among_candidates(new_mirror, [*old_mirrors, new_mirror])
+
+
 def test_a_mirror_that_is_alone_is_a_candidate() -> None:
     mirror = Member("c8", "10.0.0.1", 7946, MemberState.ALIVE, {"http": "5000"})
 
