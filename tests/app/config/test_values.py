@@ -5,6 +5,8 @@ from pathlib import Path
 import pytest
 
 from app.config import values
+from app.config.config import OPTIONS
+from tests.typed_settings import MISTAKEN_REGISTRIES, VALID_PREFIXES
 
 
 @pytest.mark.parametrize(
@@ -268,3 +270,23 @@ def test_a_slowdown_factor_is_a_number_from_1_to_1000_or_off(text: str, factor: 
 def test_the_error_for_an_invalid_slowdown_factor_names_the_valid_values(text: str) -> None:
     with pytest.raises(ValueError, match=r"from 1 to 1000.*or off"):
         values.slowdown_factor(text)
+
+
+@pytest.mark.parametrize("name", VALID_PREFIXES)
+def test_a_shared_registry_keeps_its_port_and_a_strict_one_loses_it(name: str) -> None:
+    text, prefix = VALID_PREFIXES[name]
+
+    assert values.shared_registry(text) == prefix
+    assert values.strict_registry(text) == prefix.replace(":5000", "")
+
+
+@pytest.mark.parametrize("flag", ["--strict-registry", "--shared-registry", "--mirrored-registry"])
+@pytest.mark.parametrize("name", MISTAKEN_REGISTRIES)
+def test_a_value_that_names_no_registry_is_refused(flag: str, name: str) -> None:
+    with pytest.raises(ValueError, match="is not a registry"):
+        OPTIONS[flag].parse(MISTAKEN_REGISTRIES[name])
+
+
+@pytest.mark.parametrize("text", ["http://registry", "registry:443"])
+def test_a_mirrored_registry_without_a_dot_is_accepted_if_it_is_clearly_a_host(text: str) -> None:
+    assert values.mirrored_registry(text) == "registry"
