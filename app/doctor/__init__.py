@@ -12,6 +12,7 @@ files in this order:
 1. `diagnosis.py` has the results, and `faults.toml` the name, meaning and fix of each fault.
 2. `inspection.py` goes through the topics once. It uses these files:
    - `node.py` for what the node reports about itself, with `throttling.py` for its CPU limit.
+   - `safety_settings.py` for options that are valid, but unlikely to be meant.
    - `testpull.py` to learn whether containerd asks the mirror at all.
    - `containerd.py` for containerd's version, and `docker.py` for Docker's configuration.
    - `containerd_files.py`, `containerd_settings.py` and `config_path.py` for containerd's configuration.
