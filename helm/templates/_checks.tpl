@@ -81,20 +81,44 @@
 {{- if and (kindIs "string" $v.upload.rate) (not (regexMatch "^[0-9]{1,9}(B|kB|MB|GB)?$" (toString $v.upload.rate))) -}}
   {{- fail (printf "upload.rate %s is not a number of bytes: write a whole number and kB, MB or GB, such as 25MB, or 0" $v.upload.rate) -}}
 {{- end -}}
-{{- $host := "(localhost|[A-Za-z0-9-]+(\\.[A-Za-z0-9-]+)+|[A-Za-z0-9-]+:[0-9]+)(:[0-9]+)?" -}}
+{{- $label := "[A-Za-z0-9]([A-Za-z0-9-]*[A-Za-z0-9])?" -}}
+{{- $port := ":([1-9][0-9]{0,3}|[1-5][0-9]{4}|6[0-4][0-9]{3}|65[0-4][0-9]{2}|655[0-2][0-9]|6553[0-5])" -}}
+{{- $host := printf "((localhost|%s(\\.%s)+)(%s)?|%s%s)" $label $label $port $label $port -}}
+{{- $prefix := printf "^(\\*|(https?://)?%s(/[a-z0-9]+((\\.|__?|-+)[a-z0-9]+)*)*/?)$" $host -}}
+{{- $prefixAdvice := "write a registry or repository such as registry.example/team, without a tag. * alone means all registries" -}}
 {{- range list
   (list "mirroredRegistries" $v.mirroredRegistries (printf "^(_default|(https?://)?%s)$" $host) "write a host such as registry.example:5000, without a path. An empty list means all registries")
-  (list "strictRegistries" $v.strictRegistries (printf "^(\\*|(https?://)?%s(/[a-z0-9._/-]+)?)$" $host) "write a registry or repository such as registry.example/team, without a tag. * alone means all registries")
+  (list "strictRegistries" $v.strictRegistries $prefix $prefixAdvice)
+  (list "sharedRegistries" $v.sharedRegistries $prefix $prefixAdvice)
   (list "containerd.hosts.additionalMirrors" $v.containerd.hosts.additionalMirrors "^https?://\\S+( +\\{.*\\})?$" "write a URL such as https://harbor.example/v2/hub")
-  (list "registryFilters" $v.registryFilters "^[^*+?\\s]\\S*$" "write a regular expression, such as .* instead of *")
-  (list "immutableTags" (list ($v.immutableTags | default "")) "^([^*+?]|$)" "write a regular expression, such as . for all tags")
-  (list "staleTags" (list ($v.staleTags | default "")) "^([^*+?]|$)" "write a regular expression, such as . for all tags")
 -}}
   {{- $check := . -}}
   {{- range index $check 1 -}}
     {{- if not (regexMatch (index $check 2) .) -}}
       {{- fail (printf "%s has the invalid entry %s: %s" (index $check 0) . (index $check 3)) -}}
     {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- range $name := list "mirroredRegistries" "strictRegistries" "sharedRegistries" -}}
+  {{- range get $v $name | default list -}}
+    {{- $entryHost := regexReplaceAll "^https?://|[:/].*" (lower .) "" -}}
+    {{- $isOfDockerHub := or (hasSuffix ".docker.io" $entryHost) (eq $entryHost "hub.docker.com") -}}
+    {{- if and $isOfDockerHub (not (regexMatch "^(index|registry|registry-1)\\.docker\\.io$" $entryHost)) -}}
+      {{- fail (printf "%s has the invalid entry %s: write docker.io for Docker Hub" $name .) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- range $name, $patterns := dict "registryFilters" $v.registryFilters "immutableTags" (compact (list $v.immutableTags)) "staleTags" (compact (list $v.staleTags)) -}}
+  {{- range $pattern := $patterns -}}
+    {{- with include "rykte.patternMistake" $pattern -}}
+      {{- fail (printf "%s has the invalid entry '%s': %s" $name (replace "\n" `\n` $pattern) .) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- /* The mirror gets the filters in one variable, which it splits at blanks. */ -}}
+{{- range $v.registryFilters -}}
+  {{- if regexMatch "\\s" . -}}
+    {{- fail (printf "registryFilters has the invalid entry %q: write it without blanks and line breaks" .) -}}
   {{- end -}}
 {{- end -}}
 {{- if not (regexMatch "^(([A-Za-z0-9+/]{22}==|[A-Za-z0-9+/]{32}|[A-Za-z0-9+/]{43}=)(\\n|$))*$" ($v.gossip.key | default "")) -}}

@@ -91,6 +91,7 @@ WITHOUT_PULL = ["doctor"]
     ("repository", "strict_registries", "expected"),
     [
         pytest.param("reg.test:5000/team/rykte", ["other.test", "reg.test/team"], WITHOUT_PULL, id="strict prefix"),
+        pytest.param("reg.test/team/rykte", ["https://reg.test/v2/team"], WITHOUT_PULL, id="URL of the API"),
         pytest.param("team/rykte", ["docker.io/tea"], WITH_PULL, id="half a segment is no prefix"),
         pytest.param("team/rykte", ["docker.io/team/rykte"], WITHOUT_PULL, id="short name on Docker Hub"),
         pytest.param(
