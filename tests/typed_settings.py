@@ -35,6 +35,7 @@ VALID_PATTERNS = {
 MISTAKEN_PATTERNS = {
     "only a wildcard": ("*", "regular expression that Python understands"),
     "a wildcard at the start": ("*-dev", "regular expression that Python understands"),
+    "a wildcard after the anchor": ("^*-dev$", "regular expression that Python understands"),
     "two wildcards": ("registry.example/**", "regular expression that Python understands"),
     "an open bracket": (":v[0-9", "regular expression that Python understands"),
     "a POSIX class": (":v[[:digit:]]", "regular expression that Python understands"),

@@ -11,6 +11,9 @@ a value before a rollout. `tests/typed_settings.py` has the examples that both m
 
 import re
 
+#: The regular expression that matches nothing.
+NO_PATTERN = "(?!)"
+
 _USUAL_NAME = "docker.io/library/nginx:latest"
 #: This has the form of an image name, but no letter or digit.
 _BLANK_NAME = "~.~/~:~"

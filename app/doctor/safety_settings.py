@@ -11,9 +11,7 @@ import re
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
-from app.config.config import Config
-from app.config.patterns import has_words
-from app.config.values import NO_PATTERN
+from app.config.patterns import NO_PATTERN, has_words
 from app.doctor.diagnosis import Finding
 from app.oci.key import Key, Tag, canonical_host, canonical_registry
 
@@ -35,17 +33,19 @@ _BEGINNING_WITHOUT_HOST = re.compile(r"(^|\|)\^((?!localhost)[\w-]+|\([\w|-]+\))
 
 @dataclass(frozen=True, slots=True)
 class SafetySettings:
-    """The options of a node that decide who gets which image."""
+    """The options of a node that decide who gets which image, as `Config` has parsed them."""
 
-    config: Config
+    immutable_tags: re.Pattern[str]
+    stale_tags: re.Pattern[str]
+    registry_filters: Collection[re.Pattern[str]]
+    strict_registries: Collection[str]
+    shared_registries: Collection[str]
+    mirrored_registries: Collection[str]
 
     @property
     def has_values(self) -> bool:
         """Whether any of these options is given. If not, nobody has to list the node's images."""
-        config = self.config
-        return bool(
-            self._patterns() or config.strict_registries or config.shared_registries or config.mirrored_registries
-        )
+        return bool(self._patterns() or self.strict_registries or self.shared_registries or self.mirrored_registries)
 
     def judge(self, images: Collection[Key]) -> Iterator[Finding]:
         """Yield a finding for the unlikely values. `images` are this node's."""
@@ -55,9 +55,8 @@ class SafetySettings:
 
     def _patterns(self) -> list[tuple[str, re.Pattern[str]]]:
         """Return the patterns that are given, each with its flag."""
-        config = self.config
-        patterns = [("--immutable-tags", config.immutable_tags), ("--stale-tags", config.stale_tags)]
-        patterns += [("--registry-filter", pattern) for pattern in config.registry_filters]
+        patterns = [("--immutable-tags", self.immutable_tags), ("--stale-tags", self.stale_tags)]
+        patterns += [("--registry-filter", pattern) for pattern in self.registry_filters]
         return [(flag, pattern) for flag, pattern in patterns if pattern.pattern != NO_PATTERN]
 
     def _doubt_patterns(self, images: Collection[Key]) -> Iterator[str]:
@@ -66,18 +65,16 @@ class SafetySettings:
             if doubt:
                 yield f"{flag} '{pattern.pattern}' {doubt}"
 
-        immutable_tags = self.config.immutable_tags
-        if _matches_latest_by_accident(immutable_tags):
-            yield f"--immutable-tags '{immutable_tags.pattern}' also matches names such as {_STRANGERS_LATEST}"
+        if _matches_latest_by_accident(self.immutable_tags):
+            yield f"--immutable-tags '{self.immutable_tags.pattern}' also matches names such as {_STRANGERS_LATEST}"
 
     def _doubt_registries(self, images: Collection[Key]) -> Iterator[str]:
-        config = self.config
         names = {f"{canonical_registry(image.registry)}/{image.repository}/" for image in images}
         names_without_port = {f"{canonical_host(image.registry)}/{image.repository}/" for image in images}
         options = (
-            ("--strict-registry", config.strict_registries, names_without_port),
-            ("--shared-registry", config.shared_registries, names),
-            ("--mirrored-registry", [f"{registry}/" for registry in config.mirrored_registries], names),
+            ("--strict-registry", self.strict_registries, names_without_port),
+            ("--shared-registry", self.shared_registries, names),
+            ("--mirrored-registry", [f"{registry}/" for registry in self.mirrored_registries], names),
         )
         for flag, prefixes, compared_names in options:
             for prefix in prefixes:

@@ -13,7 +13,7 @@ rollout. app/config/patterns.py has the same rules, and their reasons.
 {{- $inGo := replace `\Z` `$` . -}}
 {{- $needsPython := regexMatch `\(\?[^:i]|\\[0-9]|[*+?}]\+` . -}}
 {{- $compiles := regexMatch (printf "%s|" $inGo) "" -}}
-{{- if or (regexMatch `^[*+?]|\[\[:|\\[pPQz]` .) (not (or $compiles $needsPython)) -}}
+{{- if or (regexMatch `^[*+?]|(^|[(|])\^[*+?]|\[\[:|\\[pPQz]` .) (not (or $compiles $needsPython)) -}}
   {{- $mistakes = append $mistakes "write a regular expression that Python understands, such as .* instead of *" -}}
 {{- end -}}
 {{- if not . -}}
