@@ -13,6 +13,7 @@ files in this order:
 2. `inspection.py` goes through the topics once. It uses these files:
    - `node.py` for what the node reports about itself, with `throttling.py` for its CPU limit.
    - `safety_settings.py` for options that are valid, but unlikely to be meant.
+   - `grants.py` for what keeps a node from knowing who may have its private images.
    - `testpull.py` to learn whether containerd asks the mirror at all.
    - `containerd.py` for containerd's version, and `docker.py` for Docker's configuration.
    - `containerd_files.py`, `containerd_settings.py` and `config_path.py` for containerd's configuration.

@@ -11,3 +11,4 @@ containerd:
   socket: /run/k0s/containerd.sock
   contentPath: /var/lib/k0s/containerd/io.containerd.content.v1.content
   configFile: /etc/k0s/containerd.toml
+kubeletDir: /var/lib/k0s/kubelet

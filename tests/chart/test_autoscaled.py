@@ -78,10 +78,16 @@ def test_only_the_remover_may_change_nodes(render):
     objects = render(AUTOSCALED)
 
     assert not mirror_pod(objects)["automountServiceAccountToken"]
-    (binding,) = objects_of_kind(objects, "ClusterRoleBinding")
-    assert names_of(binding["subjects"]) == ["rykte-untaint"]
+    roles_by_name = {role["metadata"]["name"]: role for role in objects_of_kind(objects, "ClusterRole")}
+    roles_by_account = {
+        account: roles_by_name[binding["roleRef"]["name"]]
+        for binding in objects_of_kind(objects, "ClusterRoleBinding")
+        for account in names_of(binding["subjects"])
+    }
+    assert roles_by_account.keys() == {"rykte", "rykte-untaint"}
+    assert [rule["verbs"] for rule in roles_by_account["rykte"]["rules"]] == [["get"]]
 
-    (cluster_role,) = objects_of_kind(objects, "ClusterRole")
+    cluster_role = roles_by_account["rykte-untaint"]
     rules = cluster_role["rules"] + find_object(objects, "Role", "rykte-untaint")["rules"]
     assert [(rule["resources"], rule["verbs"]) for rule in rules] == [
         (["nodes"], ["list", "watch", "patch"]),

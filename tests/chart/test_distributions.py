@@ -87,6 +87,14 @@ def test_the_mirror_sees_containerds_files_at_the_same_paths_as_the_node(pod: Sp
         assert any(path.is_relative_to(directory) for directory in same_as_on_the_node), path
 
 
+def test_the_pod_mounts_the_records_of_the_distributions_kubelet(pod: Spec, distribution: str) -> None:
+    unusual_paths = {"k0s": "/var/lib/k0s/kubelet/image_manager", "bottlerocket": None}
+
+    path = host_paths_by_volume(pod).get("kubelet-records")
+
+    assert path == unusual_paths.get(distribution, "/var/lib/kubelet/image_manager")
+
+
 def test_the_pod_is_in_group_0_but_does_not_run_as_root(pod: Spec) -> None:
     assert 0 in pod["securityContext"]["supplementalGroups"]
     assert pod["securityContext"]["runAsNonRoot"]

@@ -9,6 +9,7 @@ from tests.chart.manifests import (
     all_pods,
     find_object,
     mirror_pod,
+    names_of,
     objects_of_kind,
 )
 from tests.chart.matrix import NODE_PORT, REQUIRED, SUPPORTED_NODES
@@ -18,12 +19,31 @@ RELEASE_LABELS = {"app.kubernetes.io/name": "rykte", "app.kubernetes.io/instance
 # -- Rights -------------------------------------------------------------------
 
 
-def test_by_default_the_mirrors_have_neither_a_token_nor_a_role(render):
+def test_by_default_only_the_hosts_writer_has_a_token_and_it_may_only_get_nodes(render):
     objects = render()
 
+    pod = mirror_pod(objects)
+    assert pod["automountServiceAccountToken"] is False
+    (token,) = (volume["name"] for volume in pod["volumes"] if "projected" in volume)
+    assert [each["name"] for each in pod["containers"] if token in names_of(each["volumeMounts"])] == ["watch-hosts"]
+    (role,) = objects_of_kind(objects, "ClusterRole")
+    assert role["rules"] == [{"apiGroups": [""], "resources": ["nodes"], "verbs": ["get"]}]
+
+
+@pytest.mark.parametrize(
+    ("switched_off", "other_roles"),
+    [
+        ("topology.poolFromAPI", {"rykte-key", "rykte-test", "rykte-uninstall"}),
+        ("containerd.hosts.write", {"rykte-key", "rykte-test"}),
+    ],
+)
+def test_a_pod_that_reads_no_pool_has_neither_a_token_nor_a_role(render, switched_off, other_roles):
+    objects = render({switched_off: False})
+
     assert find_object(objects, "ServiceAccount")["automountServiceAccountToken"] is False
+    assert not any("projected" in volume for volume in mirror_pod(objects)["volumes"])
     roles = objects_of_kind(objects, "Role") + objects_of_kind(objects, "ClusterRole")
-    assert {role["metadata"]["name"] for role in roles} == {"rykte-key", "rykte-test", "rykte-uninstall"}
+    assert {role["metadata"]["name"] for role in roles} == other_roles
 
 
 def test_with_the_lease_bootstrapper_the_mirrors_may_create_leases_but_use_only_their_own(render):
@@ -38,7 +58,7 @@ def test_with_the_lease_bootstrapper_the_mirrors_may_create_leases_but_use_only_
 
 
 def test_to_get_their_zone_from_the_api_the_mirrors_may_read_nodes(render):
-    objects = render({"topology.fromAPI": True})
+    objects = render({"topology.fromAPI": True, "topology.poolFromAPI": False})
 
     assert mirror_pod(objects)["automountServiceAccountToken"]
     (role,) = objects_of_kind(objects, "ClusterRole")

@@ -62,6 +62,8 @@ def running_watch_hosts(directory: Path) -> Iterator["subprocess.Popen[bytes]"]:
         f"--containerd-config={directory}/config.toml",
         f"--key-file={directory}/keys",
         f"--exchange-dir={directory}",
+        f"--kubelet-dir={directory}/kubelet",
+        "--pool-of=",  # there is no API server
     ]
     command = [*prefix_to_run_as(container), *container["command"], *container["args"], *own_paths]
     with subprocess.Popen(command) as unshare:

@@ -18,6 +18,7 @@ from pathlib import Path
 
 import yaml
 
+from app.hosts.exchange import save_pool
 from lab.kubernetes.helm import CHART, rendered
 from lab.nodes.command import run
 from lab.nodes.containerd import RELEASES
@@ -261,6 +262,10 @@ class Installation(Lab):
                     shutil.copyfile(self.key_file, directory / "keys").chmod(mode)
             case {"emptyDir": _}:
                 directory.chmod(0o777)
+                if volume["name"] == "exchange":
+                    save_pool(directory, "")  # there is no API server that `watch-hosts` could ask
+            case {"projected": _}:
+                pass
             case {"hostPath": {"path": path, "type": path_type}}:
                 if path_type == "DirectoryOrCreate":
                     self._path_on(node, path).mkdir(parents=True, exist_ok=True)
