@@ -1,0 +1,286 @@
+"""Who gets a private image in an outage, with real kubelets, their records, and a credential provider.
+
+The node `HOLDER` pulls all images while the registry works, some of them before the chart is installed. Then the
+registry responds 503 to everybody, and pods try these images on two other nodes, of which `STRANGER` is in another
+pool. A pod must start if the working registry would have given it the image, and only then.
+
+The credential provider plays ECR: it gives pods without a secret a new token for each pull, with the node's name in it.
+So no login on the holder equals one on another node, and only the kubelet's records can open these images.
+"""
+
+import base64
+import json
+import socket
+import ssl
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from http.client import responses
+from itertools import count
+from typing import Any
+
+import pytest
+from gevent.pool import Pool
+from gevent.pywsgi import WSGIServer
+
+from lab.built_image import build_image
+from lab.kubernetes.cluster import DEFAULT_NAMESPACE, Cluster
+from lab.kubernetes.disk import KUBEADM
+from lab.kubernetes.images import pause_image
+from lab.kubernetes.node import Node
+from lab.kubernetes.registry import SYSTEM_REGISTRY
+from lab.kubernetes.release import Release
+from lab.nodes import leftovers
+from lab.waiting import wait_until
+from tests.e2e.certs_dirs import wait_for_hosts_toml
+from tests.e2e.workloads import is_waiting_for_image
+
+pytestmark = pytest.mark.timeout(900)  # includes the cluster, the image and the install
+
+HOLDER = "n1"
+PULLER = "n2"
+STRANGER = "n3"
+POOL_BY_NODE = {HOLDER: "shop", PULLER: "shop", STRANGER: "tenants"}
+
+#: The registry shares its host, and so its certificate, with that of the system's images.
+PORT = 8443
+REGISTRY = f"{SYSTEM_REGISTRY}:{PORT}"
+#: Go's JSON, which the kubelet hashes, and the form of containerd's login each escape some of these characters.
+PASSWORD = 'p<w>&"é\n+%1'
+#: The options of `kubectl create secret docker-registry`, by the Secret's name. The kubelet's hash covers an email
+#: address, which the mirror never gets.
+SECRET_OPTIONS = {
+    "plain": [f"--docker-password={PASSWORD}"],
+    "email": [f"--docker-password={PASSWORD}", "--docker-email=team@example.test"],
+    "wrong": ["--docker-password=wrong"],
+}
+
+#: The secret with which the holder pulls each repository. The credential provider covers those below `cloud/`.
+HELD_BEFORE_INSTALL = {"old/public": "email", "old/plain": "plain", "cloud/old": None}
+HELD_AFTER_INSTALL = {
+    "new/public": None,
+    "new/plain": "plain",
+    "new/email": "email",
+    "cloud/new": None,
+    "cloud/tenant": "plain",
+    "last/public": None,
+}
+#: The other nodes pull this in advance, since a node's first pull from a registry costs an attempt in an outage.
+WARM_UP_REPOSITORY = "first/public"
+#: The repositories that only a node's token may read. All others are public, or need the team's password.
+NODE_TOKEN_REPOSITORIES = ("cloud/old", "cloud/new")
+
+_pod_numbers = count()
+
+
+def image_name(repository: str) -> str:
+    return f"{REGISTRY}/{repository}:1"
+
+
+# --- The registry and the credential provider
+
+
+class PrivateRegistry:
+    """A WSGI application with one image in each repository, and Basic authentication."""
+
+    def __init__(self) -> None:
+        repositories = (*HELD_BEFORE_INSTALL, *HELD_AFTER_INSTALL, WARM_UP_REPOSITORY)
+        self._images = {repository: pause_image(repository.encode()) for repository in repositories}
+        self.is_down = False
+
+    def __call__(self, environ: Mapping[str, Any], start_response: Callable[..., object]) -> list[bytes]:
+        status, headers, body = self._choose_response(environ["PATH_INFO"], environ.get("HTTP_AUTHORIZATION", ""))
+        start_response(f"{status} {responses[status]}", [*headers.items(), ("Content-Length", str(len(body)))])
+        return [] if environ["REQUEST_METHOD"] == "HEAD" else [body]
+
+    def _choose_response(self, path: str, authorization: str) -> tuple[int, dict[str, str], bytes]:
+        if self.is_down:
+            return 503, {}, b""
+
+        repository, _kind, reference = path.removeprefix("/v2/").rsplit("/", 2)
+        login = base64.b64decode(authorization.removeprefix("Basic ")).decode()
+        if not may_read(login, repository):
+            return 401, {"WWW-Authenticate": 'Basic realm="test"'}, b""
+
+        image = self._images[repository]
+        blobs_by_reference = {"1": image.top} | {str(digest): blob for digest, blob in image.blobs.items()}
+        if reference not in blobs_by_reference:
+            return 404, {}, b""
+        blob = blobs_by_reference[reference]
+        return 200, {"Content-Type": blob.media_type, "Docker-Content-Digest": str(blob.digest)}, blob.content
+
+
+def may_read(login: str, repository: str) -> bool:
+    if repository in NODE_TOKEN_REPOSITORIES:
+        return login.startswith((f"cloud:{HOLDER}-", f"cloud:{PULLER}-"))
+    return repository.endswith("/public") or login == f"team:{PASSWORD}"
+
+
+@contextmanager
+def running_registry(cluster: Cluster) -> Iterator[PrivateRegistry]:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(cluster.system.certificate, cluster.system.key)
+    with cluster.system.namespace.entered():
+        listener = socket.create_server((cluster.system.namespace.address, PORT))
+
+    registry = PrivateRegistry()
+    environ = {"SERVER_NAME": SYSTEM_REGISTRY}  # or the server would look up its name
+    server = WSGIServer(listener, registry, spawn=Pool(), log=None, environ=environ, ssl_context=context)
+    server.start()
+    try:
+        yield registry
+    finally:
+        server.stop(0)
+
+
+def install_credential_provider(node: Node) -> None:
+    """Let the node's kubelet get a new token for each pull below `cloud/`. Restarts the kubelet."""
+    api_version = "credentialprovider.kubelet.k8s.io/v1"
+    response = {
+        "apiVersion": api_version,
+        "kind": "CredentialProviderResponse",
+        "cacheKeyType": "Image",
+        "cacheDuration": "0s",
+        "auth": {f"{REGISTRY}/cloud": {"username": "cloud", "password": f"{node.name}-$(date +%s%N)"}},
+    }
+    program = node.root / "etc/cloud"
+    program.write_text(f"#!/bin/sh\ncat >/dev/null\ncat <<END\n{json.dumps(response)}\nEND\n")
+    program.chmod(0o755)
+
+    provider = {
+        "name": program.name,
+        "apiVersion": api_version,
+        "matchImages": [f"{REGISTRY}/cloud"],
+        "defaultCacheDuration": "0s",
+    }
+    config = {"apiVersion": "kubelet.config.k8s.io/v1", "kind": "CredentialProviderConfig", "providers": [provider]}
+    (node.root / "etc/providers.json").write_text(json.dumps(config))
+
+    flags = "--image-credential-provider-config=/etc/providers.json --image-credential-provider-bin-dir=/etc"
+    flags_file = node.root / "var/lib/kubelet/kubeadm-flags.env"
+    flags_file.write_text(flags_file.read_text().replace('="', f'="{flags} ', 1))
+    node.run("systemctl", "restart", "kubelet")
+
+
+# --- Pods
+
+
+@contextmanager
+def pod_with(cluster: Cluster, node: str, repository: str, secret: str | None) -> Iterator[str]:
+    """Yield the name of a new pod. Its deletion ends its attempts, which would otherwise overlap with later pulls."""
+    name = f"pod-{next(_pod_numbers)}"
+    secrets = [{"name": secret}] if secret else []
+    # A network and a volume for each pod would only take time.
+    spec = {"imagePullSecrets": secrets, "hostNetwork": True, "automountServiceAccountToken": False}
+    cluster.run_pod(name, node, image_name(repository), **spec)
+    try:
+        yield name
+    finally:
+        cluster.api.delete(f"{DEFAULT_NAMESPACE}/pods/{name}")
+
+
+def assert_pod_starts(cluster: Cluster, node: str, repository: str, secret: str | None) -> None:
+    with pod_with(cluster, node, repository, secret) as pod:
+        cluster.wait_for_pod(pod, timeout_s=100)
+
+
+def count_failed_pulls(cluster: Cluster, pod: str) -> int:
+    events = cluster.api.items(f"{DEFAULT_NAMESPACE}/events?fieldSelector=involvedObject.name={pod},reason=Failed")
+    return sum(event["count"] for event in events if event["message"].startswith("Failed to pull"))
+
+
+# --- The cluster in the outage
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    # With the settings of EKS, containerd would discard the layers of the images from before the install.
+    with Cluster(list(POOL_BY_NODE), KUBEADM) as cluster:
+        for name, pool in POOL_BY_NODE.items():
+            cluster.kubectl("label", "node", name, f"cloud.google.com/gke-nodepool={pool}")
+            install_credential_provider(cluster.nodes[name])
+        for name, options in SECRET_OPTIONS.items():
+            login_options = [f"--docker-server={REGISTRY}", "--docker-username=team", *options]
+            cluster.kubectl("create", "secret", "docker-registry", name, *login_options)
+        yield cluster
+    assert leftovers.remains(cluster.name) == {}  # the cluster has left nothing on this machine
+
+
+@pytest.fixture(scope="module", autouse=True)
+def outage(cluster: Cluster) -> Iterator[None]:
+    """The holder has all images, the chart runs with its default values, and the registry is down."""
+    with running_registry(cluster) as registry:
+        for repository, secret in HELD_BEFORE_INSTALL.items():
+            assert_pod_starts(cluster, HOLDER, repository, secret)
+        for node in (PULLER, STRANGER):
+            assert_pod_starts(cluster, node, WARM_UP_REPOSITORY, secret=None)
+
+        rykte = Release(cluster, build_image(cluster.directory))
+        rykte.ensure_installed()
+        for node in cluster.nodes.values():
+            wait_for_hosts_toml(node, REGISTRY, timeout_s=60)
+        for repository, secret in HELD_AFTER_INSTALL.items():
+            assert_pod_starts(cluster, HOLDER, repository, secret)
+
+        # A refusal shows something only on a node that knows the holder's images, and that has noticed the outage.
+        registry.is_down = True
+        for node in (PULLER, STRANGER):
+            rykte.wait_until_holder_is_known(node, image_name("last/public"))
+            assert_pod_starts(cluster, node, "last/public", secret=None)
+        yield
+
+
+def assert_pod_is_refused(cluster: Cluster, node: str, repository: str, secret: str | None) -> None:
+    """Wait for two failed attempts, since some pods that may have an image get it only at the second."""
+    with pod_with(cluster, node, repository, secret) as pod:
+        wait_until(
+            f"the pod {pod} runs, or has failed twice",
+            lambda: cluster.is_pod_running(pod) or count_failed_pulls(cluster, pod) >= 2,
+            timeout_s=100,
+        )
+        assert is_waiting_for_image(cluster.pod_status(pod))
+
+
+@pytest.mark.parametrize(
+    ("repository", "secret"),
+    [
+        pytest.param("old/plain", None, id="no secret"),
+        pytest.param("new/plain", "wrong", id="a wrong secret"),
+        pytest.param("new/email", None, id="no secret, held with an email address"),
+        pytest.param("cloud/tenant", None, id="the node's token, held with a tenant's secret"),
+    ],
+)
+def test_a_pod_without_access_is_refused(cluster: Cluster, repository: str, secret: str | None) -> None:
+    assert_pod_is_refused(cluster, PULLER, repository, secret)
+
+
+@pytest.mark.parametrize(
+    ("repository", "secret"),
+    [
+        pytest.param("new/public", None, id="public"),
+        pytest.param("old/public", None, id="public, held with a secret from before the install"),
+        pytest.param("cloud/new", None, id="the node's token"),
+        pytest.param("cloud/old", None, id="the node's token, from before the install"),
+        pytest.param("new/plain", "plain", id="a secret"),
+        pytest.param("old/plain", "plain", id="a secret, from before the install"),
+        pytest.param("new/email", "email", id="a secret with an email address"),
+        pytest.param("cloud/tenant", "plain", id="a secret beside the node's token"),
+    ],
+)
+def test_a_pod_with_access_starts(cluster: Cluster, repository: str, secret: str | None) -> None:
+    assert_pod_starts(cluster, PULLER, repository, secret)
+
+
+def test_a_pod_without_a_secret_is_refused_on_a_node_that_got_the_image_in_the_outage(cluster: Cluster) -> None:
+    assert_pod_starts(cluster, PULLER, "new/plain", "plain")
+
+    assert_pod_is_refused(cluster, PULLER, "new/plain", secret=None)
+
+
+def test_the_token_of_another_pool_is_refused(cluster: Cluster) -> None:
+    assert_pod_starts(cluster, PULLER, "cloud/new", secret=None)  # so the grant for the holder's pool has spread
+
+    assert_pod_is_refused(cluster, STRANGER, "cloud/new", secret=None)
+
+
+def test_a_secret_opens_its_image_in_another_pool_too(cluster: Cluster) -> None:
+    assert_pod_starts(cluster, STRANGER, "old/plain", "plain")
