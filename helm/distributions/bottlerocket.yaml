@@ -10,6 +10,9 @@
 #
 # `*` does not apply to a registry that has its own entry in `mirrors` or `credentials`. Give each of these an entry in
 # `mirrors`, with the endpoint above.
+#
+# Without the container `watch-hosts`, the mirrors know neither the kubelet's records nor the nodes' pools. So in an outage, images
+# that need the node's token, as on ECR, start only if you list their registry in `sharedRegistries`.
 podSecurityContext:
   # SELinux hides /etc/containerd from ordinary pods. Without the hosts.toml files, the mirror notices no outage.
   seLinuxOptions: {user: system_u, role: system_r, type: control_t, level: s0}
@@ -18,5 +21,7 @@ containerd:
     write: false
 access:
   # Bottlerocket's files lack the mirror's credential. So every client that reaches the registry port can read all images of
-  # the cluster. Only the NetworkPolicy keeps other pods out, if the network plugin enforces it.
+  # the cluster, also private ones. Only the NetworkPolicy keeps other pods out, if the network plugin enforces it.
+  # Bottlerocket has no setting for a header. A login in `credentials` is only a fallback for pulls without a secret or a
+  # node's token, and a credential in the endpoint's path would appear in the events of any pod whose pull fails.
   open: true
