@@ -68,6 +68,13 @@ class BlobFiles:
             return None
         return status.st_size if stat.S_ISREG(status.st_mode) else None
 
+    def written_at(self, digest: Digest) -> float | None:
+        """Return the Unix time at which the file was last written, or None if it is missing."""
+        try:
+            return os.stat(self.place(digest)).st_mtime  # noqa: PTH116
+        except OSError:
+            return None
+
     def holds(self, digest: Digest, size: int) -> bool:
         return self.size(digest) == size
 

@@ -64,7 +64,7 @@ class RootChecker:
 
         self.herds_in_check.add(request.herd_key)
         try:
-            reply = self._ask_member(member, RootQuery(request.digest, registry=request.registry))
+            reply = self._ask_member(member, RootQuery(request.digest, repository=request.repository))
         except PeerError as error:
             grace_ends_at = self._grace_ends_at.setdefault(root, _end_of_grace(self._clock(), request, error))
             return self._clock() < grace_ends_at and error.reason in _TRANSIENT_FAILURES
@@ -119,5 +119,5 @@ def _report_of_complete_blob(request: ParentRequest, holder: str, size: int) -> 
         received=0,
         complete=True,
         ended=False,
-        registry=request.registry,
+        repository=request.repository,
     )

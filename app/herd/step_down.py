@@ -6,7 +6,7 @@ download, and the coordinator chooses another one.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import gevent
 import structlog
@@ -42,7 +42,7 @@ class StepDown:
         child_node_name = next((node_name for node_name, copied in self._children if copied == digest), None)
         if child_node_name is None:
             return
-        pull = self._roots.pull_of(digest, download.registry)
+        pull = self._roots.pull_of(digest, download.repository)
         if pull is None or not self._roots.must_hand_over(pull):
             return
 
@@ -70,13 +70,14 @@ class StepDown:
         Cases: `test_a_root_that_passed_on_wrong_bytes_hands_over`,
         `test_only_the_parent_that_damages_bytes_hands_over`.
         """
-        pull = self._roots.pull_of(digest, download.registry)
+        pull = self._roots.pull_of(digest, download.repository)
         if pull is None:
             return
 
         # A parent that has not stored the blob either has passed on wrong bytes. If all nodes behind a bad one stopped
         # sharing, each would download its own copy in the next attempt. Case: `test_the_healthy_hosts_still_share`.
-        holders = {member.name for member in self._directory.candidates(digest.fingerprint)}
+        blob = replace(pull.key, reference=digest)
+        holders = {member.name for member in self._directory.candidates(blob.fingerprint)}
         if download.parent and download.parent not in holders:
             return
 

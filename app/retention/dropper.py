@@ -9,7 +9,7 @@ from gevent.lock import BoundedSemaphore
 from app.background import in_turns
 from app.content.containerd.store import ContainerdStore
 from app.directory.service import DirectoryService
-from app.oci.key import Digest
+from app.oci.key import Digest, Key
 from app.pulls.table import Pulls
 from app.retention import room
 from app.retention.linker import Linker
@@ -89,8 +89,13 @@ class Dropper:
     # -- the facts for the rules --
 
     def _spareness(self, layer: Digest) -> room.Spareness:
-        holders = [member.name for member in self.directory.candidates(layer.fingerprint)]
-        return room.spareness(layer, own_name=self.directory.membership.local().name, holders=holders)
+        """Return the layer's spareness in the repository that needs it most, since no other one can stand in."""
+        own_name = self.directory.membership.local().name
+        by_repository = []
+        for repository in self.store.inventory.repositories(layer):
+            holders = [member.name for member in self.directory.candidates(Key(*repository, layer).fingerprint)]
+            by_repository.append(room.spareness(layer, own_name=own_name, holders=holders))
+        return min(by_repository, default=room.spareness(layer, own_name=own_name, holders=()))
 
     def _bytes_to_download(self) -> int:
         """Return how much containerd will still download for its running pulls. A shared part counts once."""

@@ -17,7 +17,6 @@ from gevent.pool import Group
 
 from app.background import BackgroundTask
 from app.limited_dict import LimitedDict
-from app.oci.key import Key
 from app.pulls.resolve import ResolveRequest
 from app.pulls.settings import ABANDONED_TIMEOUT_S, LEASE_POLL_INTERVAL_S
 from app.upstream.health import CHECK_TIMEOUT_S
@@ -53,7 +52,6 @@ class PullWatcher:
             _MAX_WATCHED, need=lambda pull: pull.has_holder
         )
         self._checks = Group()
-        self._names_in_check: list[Key] = []
         self._task = BackgroundTask("watching names", self.update, retry_s=LEASE_POLL_INTERVAL_S)
 
     def start(self) -> None:
@@ -70,10 +68,6 @@ class PullWatcher:
             self._task.wake()
         if request not in self._watched:
             self._watched[request] = _WatchedPull(has_holder)
-
-    def is_checking(self, name: Key) -> bool:
-        """Return whether a pull of this name has waited for `CHECK_DELAY_S`, and its check has no result yet."""
-        return name in self._names_in_check
 
     def update(self) -> float:
         """Update all watched pulls. Return the seconds until the next call."""
@@ -114,13 +108,10 @@ class PullWatcher:
         return not any(lease.is_alive for lease in request.leases)
 
     def _check_pull(self, request: ResolveRequest) -> None:
-        self._names_in_check.append(request.key)
         try:
             self._registries.check_unresolved_pull(request.key, request.at)
         except Exception:  # a greenlet has no caller that could handle the error
             log.exception("checking a registry failed")
-        finally:
-            self._names_in_check.remove(request.key)
 
 
 def _may_lack_digest(request: ResolveRequest) -> bool:

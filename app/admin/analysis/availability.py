@@ -163,11 +163,6 @@ class Availability:
         # A request would reveal an excluded name to the peers, or the digest of an excluded image's blob.
         if self._admission.exclusion_reason(key, is_manifest):
             return ()
-        if isinstance(key.reference, Digest):
-            repositories = self._store.inventory.repositories(key.reference)
-            if repositories and not self._admission.admits_any(repositories):
-                return ()
-
         return self._node.directory.candidates(key.fingerprint)
 
     def _own_digest(self, key: Key) -> Digest | None:

@@ -118,7 +118,7 @@ class NodeStatus:
 
     def may_name_parts(self, image: Key) -> bool:
         """Return whether we may tell peers the digests of this image's layers, with which they could download them."""
-        is_strict = self._admission.is_any_strict([(image.registry, image.repository)])
+        is_strict = self._admission.is_strict(image.registry, image.repository)
         return not is_strict and self.may_name(image, to_peer=True)
 
     @cached_property

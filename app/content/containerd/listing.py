@@ -96,7 +96,7 @@ class ContentLister:
             # Without the files, each check is a request to containerd. So we don't repeat it for known blobs.
             needs_no_check = files is None and digest in self._store.contents
             if needs_no_check or self._is_readable(digest, record.size):
-                readable[digest] = record
+                readable[digest] = self._root.with_time_of_file(digest, record)
                 continue
 
             # A missing file is normal, since the blob may just have been deleted. A file of another size is damaged.

@@ -36,6 +36,7 @@ from gevent.pool import Group
 
 from app.background import in_turns
 from app.content.containerd.api import ContainerdApi
+from app.content.containerd.root import ContentRoot
 from app.content.containerd.schedule import ListingSchedule
 from app.content.store import ContentStore
 from app.content.values import ContentInfo, Image, StoreError
@@ -46,7 +47,7 @@ log = structlog.get_logger()
 # The pauses of a lookup, one before each request.
 #: The blob is not served until we have its record, so we ask early and often.
 _UNKNOWN_FILE_PAUSES_S = (0.001, 0.001, 0.002, 0.004, 0.008, 0.016, 0.03, 0.1, 0.5, 2.0)
-#: A manifest is served only under its repositories (`app/local`), so other nodes wait for its labels.
+#: A manifest's labels have its repositories, confirmations and grants, for which other nodes may wait.
 MANIFEST_PAUSES_S = (0.004, 0.008, 0.016, 0.03, 0.1, 0.5, 2.0)
 #: A layer's labels are not urgent, and each request takes time from others while many layers arrive.
 _LAYER_PAUSES_S = (0.03, 0.1, 0.5, 2.0)
@@ -77,9 +78,12 @@ class _RecordLookup:
 class NewBlobs:
     """Follows each new blob until containerd has recorded it. The lookups run in `greenlets`."""
 
-    def __init__(self, store: ContentStore, api: ContainerdApi, schedule: ListingSchedule, greenlets: Group) -> None:
+    def __init__(
+        self, store: ContentStore, api: ContainerdApi, root: ContentRoot, schedule: ListingSchedule, greenlets: Group
+    ) -> None:
         self._store = store
         self._api = api
+        self._root = root
         self._schedule = schedule
         self._greenlets = greenlets
 
@@ -97,7 +101,7 @@ class NewBlobs:
     def on_download_finished(self, digest: Digest, size: int) -> None:
         """Add a blob at once, since our namespace has downloaded it. If containerd refuses it, a listing drops it."""
         self._unverified_downloads.discard(digest)  # an entry would be about an earlier file
-        self._store.inventory.put_blob(digest, ContentInfo(size))
+        self._store.inventory.put_blob(digest, self._root.with_time_of_file(digest, ContentInfo(size)))
         self._unlisted_downloads[digest] = time.monotonic()
         self._store.report_changes()
 
@@ -239,7 +243,7 @@ class NewBlobs:
             return
 
         is_new = digest not in store.contents
-        store.inventory.put_blob(digest, record)
+        store.inventory.put_blob(digest, self._root.with_time_of_file(digest, record))
         self.mark_downloads_verified([digest])
         store.report_changes()
 

@@ -7,7 +7,7 @@ store reads blobs through containerd's API, which is slow.
 """
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
 
@@ -15,7 +15,7 @@ import structlog
 
 from app.content.blob import BlobFiles
 from app.content.containerd.api import ContainerdApi
-from app.content.values import StoreError, StoreUnavailable
+from app.content.values import ContentInfo, StoreError, StoreUnavailable
 from app.oci.key import Digest
 
 log = structlog.get_logger()
@@ -66,6 +66,18 @@ class ContentRoot:
         self.files = files
         self.problem = None
         self._on_choice()
+
+    def with_time_of_file(self, digest: Digest, content: ContentInfo) -> ContentInfo:
+        """Return the blob's record with the time of its file as `committed_at`, unless a pull has labelled it.
+
+        That time decides which image names count for the blob (`Inventory.repositories`). A new download has no record
+        yet, and that of an adopted layer is younger than its image.
+        """
+        if content.sources or self.files is None:
+            return content
+
+        times = [at for at in (content.committed_at, self.files.written_at(digest)) if at is not None]
+        return replace(content, committed_at=min(times, default=None))
 
     def give_up_if_stale(self, unusable_blobs: Iterable[Digest]) -> bool:
         """Stop using the files if they are not containerd's, and return whether we did.
