@@ -7,10 +7,16 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from app.hosts.exchange import load_pool, load_records_problem
+from app.background import in_turns
+from app.doctor.diagnosis import join_names
+from app.hosts.exchange import load_kubelet_grants, load_pool, load_records_problem
+from app.oci.key import Digest, Key
+from app.upstream.rule import TagRule
 
 #: A new node may take this long to reach the API server and to get its labels.
 POOL_TIMEOUT_S = 120.0
+#: An image without a grant is reported only after this time, since the check that shows it to be public may be due.
+GRANT_TIMEOUT_S = 600.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,3 +45,43 @@ class UnknownPool:
         if load_pool(self._exchange_dir) is not None:
             return ""
         return f"the mirror finds no pool in {self._exchange_dir}"
+
+
+class ImagesWithoutGrant:
+    """Names the repositories of the images that this node would open to no pod in an outage."""
+
+    def __init__(self, rule: TagRule, wall_clock: Callable[[], float]) -> None:
+        self._rule = rule
+        self._grants = rule.grants
+        self._inventory = rule.store.inventory
+        self._wall_clock = wall_clock
+        self._started_at = wall_clock()
+
+    @property
+    def problem(self) -> str:
+        """Peers see this text. `images_without_grant` leaves out the excluded repositories, and we name no tag."""
+        settled_before = self._wall_clock() - GRANT_TIMEOUT_S
+        if self._started_at > settled_before:
+            return ""
+
+        new_targets = {image.target.digest for image in self._inventory.images() if image.created_at > settled_before}
+        images = [
+            image
+            for image in in_turns(self._grants.images_without_grant())
+            if image.reference not in new_targets and self._needs_grant(image)
+        ]
+        if not images:
+            return ""
+
+        repositories = join_names(list({image.repository_name for image in images}))
+        problem = f"this node has no grant for {len(images)} of its images, from {repositories}"
+        exchange_dir = self._grants.exchange_dir
+        if exchange_dir is None or not load_kubelet_grants(exchange_dir):
+            problem += "; it has no grants from the kubelet's records at all"
+        return problem
+
+    def _needs_grant(self, image: Key) -> bool:
+        """Return False if an option opens one of the image's names. Its pods most likely use that one."""
+        assert isinstance(image.reference, Digest)
+        tags = [tag for tag in self._inventory.tags(image.reference) if tag.repository_name == image.repository_name]
+        return all(self._rule.needs_grant(name) for name in (image, *tags))

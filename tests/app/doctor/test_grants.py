@@ -1,11 +1,22 @@
 """Tests for the findings about who may have a node's private images in an outage."""
 
+import re
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
-from app.doctor.grants import POOL_TIMEOUT_S, UnknownPool, UnusableRecords
+import pytest
+
+from app.content.values import Image
+from app.doctor.grants import GRANT_TIMEOUT_S, POOL_TIMEOUT_S, ImagesWithoutGrant, UnknownPool, UnusableRecords
 from app.hosts.exchange import save_kubelet_records, save_pool
 from app.hosts.kubelet import KubeletRecords
+from app.oci.key import parse_image_name
+from app.upstream.grants import NODE
 from lab.fakes.clock import FakeClock
+from lab.fakes.store import FakeStore
+from lab.fakes.upstream import NO_TAG, make_tag_rule
+from lab.images import build_image
 from tests.app.doctor.assertions import assert_fault
 from tests.app.doctor.fake_node import FakeNode
 
@@ -50,3 +61,72 @@ def test_the_pool_of_nodes_without_a_label_is_a_known_one(tmp_path: Path) -> Non
     clock.now += POOL_TIMEOUT_S
 
     assert unknown_pool.problem == ""
+
+
+# -- images without a grant --
+
+IMAGE = build_image([b"layer"])
+
+
+class NodeWithImage:
+    """A mirror that has `a.test/shop/web:1` from before its start, and no grant."""
+
+    def __init__(self, *, immutable: str = NO_TAG, shared_prefixes: tuple[str, ...] = ()) -> None:
+        self.clock = FakeClock()
+        self.store = FakeStore()
+        self.store.put_image("a.test/shop/web:1", IMAGE)
+        self.rule = make_tag_rule(self.store, immutable=immutable, shared_prefixes=shared_prefixes)
+        self.images_without_grant = ImagesWithoutGrant(self.rule, self.clock)
+
+    def problem_after(self, seconds: float) -> str:
+        self.clock.now += seconds
+        return self.images_without_grant.problem
+
+
+def test_the_repository_of_an_image_without_a_grant_is_reported(node: FakeNode) -> None:
+    node.facts["problems"] = {"images-without-grant": NodeWithImage().problem_after(GRANT_TIMEOUT_S)}
+
+    assert_fault(node, "images-without-grant", text="1 of its images, from a.test/shop/web; it has no grants from")
+
+
+def test_an_image_with_a_grant_is_not_reported() -> None:
+    mirror = NodeWithImage()
+
+    mirror.rule.grants.record(parse_image_name(f"a.test/shop/web@{IMAGE.digest}"), NODE)
+
+    assert mirror.problem_after(GRANT_TIMEOUT_S) == ""
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        pytest.param({"shared_prefixes": ("a.test/shop/",)}, id="shared"),
+        pytest.param({"immutable": ":1$"}, id="immutable tag"),
+        pytest.param({"immutable": "@"}, id="immutable digests"),
+    ],
+)
+def test_an_image_that_an_option_opens_is_not_reported(options: dict[str, Any]) -> None:
+    assert NodeWithImage(**options).problem_after(GRANT_TIMEOUT_S) == ""
+
+
+def test_an_excluded_image_is_not_named() -> None:
+    mirror = NodeWithImage()
+
+    mirror.rule.grants.admission = replace(mirror.rule.grants.admission, filters=[re.compile("/shop/")])
+
+    assert mirror.problem_after(GRANT_TIMEOUT_S) == ""
+
+
+def test_a_new_mirror_has_time_to_check_its_images() -> None:
+    assert NodeWithImage().problem_after(GRANT_TIMEOUT_S - 1) == ""
+
+
+def test_a_new_image_has_time_to_be_checked() -> None:
+    mirror = NodeWithImage()
+    mirror.clock.now += GRANT_TIMEOUT_S
+
+    now = mirror.clock()
+    mirror.store.inventory.put_image(Image("a.test/shop/web:1", IMAGE.target, updated_at=now, created_at=now))
+
+    assert mirror.problem_after(GRANT_TIMEOUT_S - 1) == ""
+    assert "a.test/shop/web" in mirror.problem_after(1)
