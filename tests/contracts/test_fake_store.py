@@ -17,7 +17,7 @@ class FakeHarness:
         self.store = FakeStore(has_files=has_files)
 
     def put_blob(self, content: bytes) -> Digest:
-        return self.store.put_blob(content)
+        return self.store.put_blob(content, sources=())
 
     def drop_blob(self, digest: Digest) -> None:
         self.store.drop_blob(digest)

@@ -45,7 +45,7 @@ class GrowingFile:
         self.grow(len(self.content) - self._written_bytes)
         self._file.close()
         del self._store.downloads[self.digest]
-        self._store.put_blob(self.content)
+        self._store.put_blob(self.content, sources=())
         self.path.rename(self.path.with_suffix(".blob"))
 
     def _update_store(self) -> None:

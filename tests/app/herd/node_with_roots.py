@@ -51,7 +51,7 @@ class NodeWithRoots:
 
     def store_blob(self, content: bytes) -> None:
         """Let containerd complete a blob, and let the node notice that."""
-        self.pulls.record_blob(self.store.put_blob(content))
+        self.pulls.record_blob(self.store.put_blob(content, sources=()))
 
     def begin_pull(self, image: TestImage) -> Pull:
         """Let containerd request and store the image's manifest."""

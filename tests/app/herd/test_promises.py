@@ -70,7 +70,7 @@ def test_a_download_with_bytes_is_promised_only_while_reported(node: ReportingNo
     """Without reports, the coordinator lets nobody copy from this node, so other nodes would wait in vain."""
     image = build_image([CONTENT])
     node.begin_pull(image)
-    node.store.put_blob(image.config.content)
+    node.store.put_blob(image.config.content, sources=())
     assert node.promises(DIGEST)
 
     node.request(DIGEST)

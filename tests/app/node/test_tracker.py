@@ -159,13 +159,13 @@ def test_a_tag_is_advertised_while_its_manifest_is_present() -> None:
     node.store.put_name(NAME, image.target)
     assert node.advertised == set()
 
-    node.store.put_blob(image.manifest.content)
+    node.store.put_blob(image.manifest.content, sources=())
     assert node.advertised == {image.digest.fingerprint, tag_fingerprint(NAME)}
 
     node.store.drop_blob(image.digest)
     assert node.advertised == set()
 
-    node.store.put_blob(image.manifest.content)
+    node.store.put_blob(image.manifest.content, sources=())
     assert tag_fingerprint(NAME) in node.advertised
 
 
@@ -185,13 +185,13 @@ def test_a_moved_tag_is_withdrawn_until_the_new_manifest_arrives() -> None:
     node = TrackedNode()
     old = build_image(layers=[b"old"])
     new = build_image(layers=[b"new"])
-    node.store.put_blob(old.manifest.content)
+    node.store.put_blob(old.manifest.content, sources=())
     node.store.put_name(NAME, old.target)
 
     node.store.put_name(NAME, new.target)
     assert node.advertised == {old.digest.fingerprint}
 
-    node.store.put_blob(new.manifest.content)
+    node.store.put_blob(new.manifest.content, sources=())
     assert tag_fingerprint(NAME) in node.advertised
 
 
@@ -199,7 +199,7 @@ def test_two_spellings_of_a_tag_are_advertised_until_both_are_removed() -> None:
     """Host names ignore case, so both names have the same fingerprint."""
     node = TrackedNode()
     image = build_image()
-    node.store.put_blob(image.manifest.content)
+    node.store.put_blob(image.manifest.content, sources=())
     node.store.put_name("Reg.test/app:1", image.target)
     node.store.put_name("reg.test/app:1", image.target)
 
@@ -214,7 +214,7 @@ def test_repeated_reports_change_nothing() -> None:
     """`RecordingDirectory` raises an error if a fingerprint is announced or withdrawn twice."""
     node = TrackedNode()
     image = build_image()
-    node.store.put_blob(image.manifest.content)
+    node.store.put_blob(image.manifest.content, sources=())
     node.store.put_name(NAME, image.target)
     for _ in range(2):
         node.tracker.on_added(image.digest)
@@ -245,7 +245,7 @@ def apply_change(store: FakeStore, name: str, manifest: TestBlob | None) -> None
     elif manifest.digest in store.contents:
         store.drop_blob(manifest.digest)
     else:
-        store.put_blob(manifest.content)
+        store.put_blob(manifest.content, sources=())
 
 
 @given(st.lists(STORE_CHANGES, max_size=20))
@@ -269,7 +269,7 @@ def test_blobs_are_advertised_once_an_admitted_image_contains_them() -> None:
     node = TrackedNode(ONLY_LIBRARY)
     image = build_image()
     for blob in image.blobs.values():
-        node.store.put_blob(blob.content)
+        node.store.put_blob(blob.content, sources=())
     assert node.advertised == set()
 
     node.store.put_name(NAME, image.target)
@@ -359,7 +359,7 @@ def test_a_manifest_that_is_named_during_its_examination_is_advertised() -> None
     image = build_image()
     node = TrackedNode(make_admission(strict=("docker.io/library/",)), StoreThatNamesDuringStat(image))
 
-    node.store.put_blob(image.manifest.content)
+    node.store.put_blob(image.manifest.content, sources=())
 
     assert node.advertised == {image.digest.fingerprint, tag_fingerprint("quay.io/app:1")}
 
@@ -372,7 +372,7 @@ def test_strict_manifests_and_tags_are_not_advertised() -> None:
 
     # Without names, either manifest may be strict.
     for blob in (*image.blobs.values(), *public.blobs.values()):
-        node.store.put_blob(blob.content)
+        node.store.put_blob(blob.content, sources=())
     layers_and_configs = {
         each.digest.fingerprint for each in (image.config, *image.layers, public.config, *public.layers)
     }

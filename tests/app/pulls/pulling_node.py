@@ -137,7 +137,7 @@ class PullingNode:
 
     def commit(self, blob: TestBlob) -> None:
         """Finish the download, and store the blob."""
-        self.pulls.record_blob(self.store.put_blob(blob.content))
+        self.pulls.record_blob(self.store.put_blob(blob.content, sources=()))
         del self.store.downloads[blob.digest]
 
     def store_image(self, image: TestImage = IMAGE, name: Key = TAG) -> None:

@@ -180,7 +180,7 @@ def test_a_false_size_in_a_manifest_is_not_counted(node: PullingNode) -> None:
 
     pull = node.begin_pull(image)
     node.record_request(query(Kind.BLOB, layer.digest))
-    node.store.put_blob(layer.content)  # the table sees the file before the store reports it
+    node.store.put_blob(layer.content, sources=())  # the table sees the file before the store reports it
     node.store_image(image)
     node.pass_time(END_DELAY_S + 1)
 

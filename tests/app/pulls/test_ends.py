@@ -238,7 +238,7 @@ def test_a_pull_that_ends_after_the_index_fails_for_lack_of_its_platform(
 
 def test_a_pull_need_not_request_a_manifest_that_the_node_has(node: PullingNode) -> None:
     _download_index(node)
-    node.store.put_blob(IMAGE.manifest.content)
+    node.store.put_blob(IMAGE.manifest.content, sources=())
     node.store_image(ARM_IMAGE)
 
     pull = _end_lease_and_get_finished_pull(node)

@@ -46,7 +46,7 @@ def _download_without_request(node: PullingNode, blob: TestBlob) -> None:
 
 @with_and_without_index
 def test_a_pull_that_bypasses_the_mirror_still_gets_one_record(node: PullingNode, image: TestImage) -> None:
-    node.pulls.record_blob(node.store.put_blob(FIRST_LAYER.content))  # imported, and not downloaded
+    node.pulls.record_blob(node.store.put_blob(FIRST_LAYER.content, sources=()))  # imported, and not downloaded
     for blob in image.blobs.values():
         if blob != FIRST_LAYER:
             _download_without_request(node, blob)
@@ -106,7 +106,7 @@ def test_a_remote_snapshotters_new_layers_count_when_the_image_is_stored(
     snapshotter_s = 400
     node.pass_time(snapshotter_s)
     for layer in stored_layers:
-        node.pulls.record_blob(node.store.put_blob(layer.content))
+        node.pulls.record_blob(node.store.put_blob(layer.content, sources=()))
     assert pull.state is PullState.RUNNING
 
     node.store.put_name(f"{REGISTRY}/app:v1", image.target)

@@ -176,10 +176,10 @@ class KeepingNode:
 
     def store_manifest(self, image: TestImage = IMAGE) -> None:
         """Store the manifest's file, still without a record."""
-        self.retention.queue_blob(self.store.put_blob(image.top.content))
+        self.retention.queue_blob(self.store.put_blob(image.top.content, sources=()))
 
     def store_layer(self, content: bytes) -> None:
-        self.pulls.record_blob(self.store.put_blob(content))
+        self.pulls.record_blob(self.store.put_blob(content, sources=()))
 
     def create_record(self, image: TestImage = IMAGE, *, links: Collection[Digest]) -> None:
         """Give the manifest a new record, in which containerd has linked these blobs."""
