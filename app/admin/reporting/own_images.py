@@ -88,7 +88,7 @@ class OwnImages:
         contents = self._store.contents
         stored_manifest = contents.get(manifest.digest)
         part_sizes = {part.digest: part.size for part in manifest.parts}  # a layer that is listed twice counts once
-        missing = tuple(str(part) for part in part_sizes if part not in contents)
+        missing = tuple(str(part) for part in part_sizes if not self._has_part(part, keys))
         return HeldImage(
             names=names,
             digest=str(digest),
@@ -98,6 +98,11 @@ class OwnImages:
             stored_at=None if stored_manifest is None else stored_manifest.committed_at,
             missing=missing if any(map(self._node.may_name_parts, keys)) else (),
         )
+
+    def _has_part(self, part: Digest, image_names: Sequence[Key]) -> bool:
+        """Return whether the node has the part in a repository of the image. In any other, peers can't get it."""
+        inventory = self._store.inventory
+        return any(inventory.has_in_repository(Key(name.registry, name.repository, part)) for name in image_names)
 
     def _load_manifest(self, image: Digest) -> _PlatformManifest | None:
         """Return the image's first manifest for this node's platform, or None if we can't read one."""

@@ -38,7 +38,7 @@ class ImageReader:
 
     def read_bytes(self, kind: Kind, image: Key, digest: Digest) -> bytes | None:
         """Return an index, a manifest or a config. It may have up to `MAX_MANIFEST_BYTES`."""
-        content = self.read_own_bytes(digest)
+        content = self.read_own_bytes(image, digest)
         if content is not None:
             return content
 
@@ -55,9 +55,9 @@ class ImageReader:
                 return content
         raise BuildUnknown(f"a node may have {digest}, but has not delivered it")
 
-    def read_own_bytes(self, digest: Digest) -> bytes | None:
-        """Like `read_bytes`, but ask no peer. Any repository will do, since containerd would use these bytes too."""
-        if digest in self.store.contents:
+    def read_own_bytes(self, image: Key, digest: Digest) -> bytes | None:
+        """Like `read_bytes`, but ask no peer, and never raise."""
+        if self.store.inventory.has_in_repository(replace(image, reference=digest)):
             with suppress(StoreError):
                 content = self.store.reader.read(digest, MAX_MANIFEST_BYTES)
                 if _has_digest(content, digest):
