@@ -22,7 +22,7 @@ from app.plugin.pulls.cells import (
 )
 from app.plugin.pulls.waterfall import Phase, TimeAxis, legend, part_phases, pull_phases, tag_phase, unpacking_phase
 from app.plugin.terminal import BLANK, Block, Bullet, Cell, Column, Fields, Line, Paragraph, Styled, Table
-from app.plugin.wording import REGISTRY_STYLE, counted, percent, short_digest, short_name
+from app.plugin.wording import REGISTRY_STYLE, counted, percent, registry_bytes_text, short_digest, short_name
 
 _MAX_PEERS_PER_PART = 3
 
@@ -66,7 +66,7 @@ def _pull_fields(pull: PullInfo) -> Fields:
         received += f", at {format_rate(pull.bytes_per_s)}"
 
     # If hosts.toml has further hosts, such as a cache, the mirror can't see which of them has sent these bytes.
-    from_registry = format_size(pull.from_registry)
+    from_registry = registry_bytes_text(pull.from_registry, pull.approvals)
     if pull.other_hosts:
         from_registry += f", from the {registry_or_other_hosts([pull])}"
 
@@ -94,7 +94,7 @@ def _describe_state(pull: PullInfo) -> str:
     if pull.took_s is None:
         return f"{pull.state}, but the mirror has seen only a part of it"
 
-    seconds_by_step = {"tag": pull.resolving_s, "download": pull.seconds, "unpacking": pull.unpacking_s}
+    seconds_by_step = {pull.reference_noun: pull.resolving_s, "download": pull.seconds, "unpacking": pull.unpacking_s}
     breakdown = ", ".join(f"{step} {format_duration(seconds)}" for step, seconds in seconds_by_step.items() if seconds)
     return f"{pull.state} after {format_duration(pull.took_s)} ({breakdown})"
 
@@ -133,7 +133,7 @@ def _parts_table(pull: PullInfo) -> Table:
     rows = []
     tag = tag_phase(pull)
     if tag.has_duration:
-        rows.append(_phase_row("tag", tag, axis))
+        rows.append(_phase_row(pull.reference_noun, tag, axis))
     for part in pull.parts:
         rows.append(_part_row(pull, part, timeline=axis.draw(part_phases(pull, part))))
     unpacking = unpacking_phase(pull)
@@ -192,6 +192,6 @@ def _rollout_row(pull: PullInfo, axis: TimeAxis) -> list[Cell]:
         pull.node,
         timeline,
         duration_cell(pull.took_s),
-        format_size(pull.from_registry),
+        format_size(pull.fallback_bytes),
         state_cell(pull.state),
     ]

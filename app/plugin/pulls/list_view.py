@@ -108,8 +108,8 @@ def _progress_bar(pull: PullInfo) -> Line:
     if pull.size:
         filled_width = min(_BAR_WIDTH, _BAR_WIDTH * pull.received // pull.size)
 
-    downloaded_bytes = pull.from_peers + pull.from_registry
-    registry_width = round(filled_width * pull.from_registry / max(1, downloaded_bytes))
+    downloaded_bytes = pull.from_peers + pull.fallback_bytes
+    registry_width = round(filled_width * pull.fallback_bytes / max(1, downloaded_bytes))
     return [
         Styled("━" * (filled_width - registry_width), PEERS_STYLE),
         Styled("━" * registry_width, REGISTRY_STYLE),
@@ -156,11 +156,11 @@ def _finished_row(pull: PullInfo, now_at: float) -> list[Cell]:
 
 
 def _saved_share_cell(pull: PullInfo) -> Cell:
-    """Return the share of the bytes that came from peers. It has the registry's colour if that has sent any."""
-    downloaded_bytes = pull.from_peers + pull.from_registry
+    """Return the share of the bytes that came from peers. It has the registry's colour after a fallback."""
+    downloaded_bytes = pull.from_peers + pull.fallback_bytes
     if not downloaded_bytes:
         return None
-    style = REGISTRY_STYLE if pull.from_registry else PEERS_STYLE
+    style = REGISTRY_STYLE if pull.fallback_bytes else PEERS_STYLE
     return Styled(percent(pull.from_peers / downloaded_bytes), style)
 
 

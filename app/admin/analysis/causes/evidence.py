@@ -21,8 +21,8 @@ def with_evidence(cause: Cause, *, before: Iterable[str] = (), after: Iterable[s
 
 
 def fallback_evidence(part: PartInfo) -> list[str]:
-    """Return the line that says why the part came from the registry, or no line if it did not."""
-    if not part.fallback_text:
+    """Return the line that says why the part fell back to the registry, or no line if it did not."""
+    if part.is_approval or not part.fallback_text:
         return []
     return [f"Reason for the fallback: {part.fallback_text}."]
 

@@ -21,10 +21,10 @@ from app.admin.analysis.causes.timeline import MIN_CAUSE_SHARE, SHORT_PULL_S, re
 from app.admin.documents import Cause, CauseKind, PullInfo
 from app.admin.units import format_span
 
-#: Why the cluster has resolved a tag that may have moved in the registry, by `PullInfo.resolver`.
+#: Why the cluster has resolved a name in the registry's place, by `PullInfo.resolver`.
 _RESOLVER_TEXTS = {
-    "outage": "{registry} was down for this node, so the cluster resolved the tag.",
-    "stale": "{registry} gave no digest, so the cluster resolved the tag (--stale-tags).",
+    "outage": "{registry} was down for this node, so the cluster resolved the {noun}.",
+    "stale": "{registry} gave no digest, so the cluster resolved the {noun} (--stale-tags).",
 }
 
 
@@ -46,7 +46,7 @@ def cause_of(pull: PullInfo, all_pulls: Sequence[PullInfo]) -> Cause | None:
 
     context = PullContext(pull, all_pulls)
     if pull.state != "failed":
-        return with_evidence(_explain_delay(context), after=_old_tag_evidence(pull))
+        return with_evidence(_explain_delay(context), after=_resolver_evidence(pull))
 
     # A pull may have failed because it was slow, so its delay is evidence too. But the speeds of a pull that failed
     # within seconds would only distract from the failure.
@@ -56,7 +56,7 @@ def cause_of(pull: PullInfo, all_pulls: Sequence[PullInfo]) -> Cause | None:
         failover = worst_failover(context)
         delay_evidence = failover.cause.evidence if failover else []
     failure = explain_failure(pull) or explain_unknown_failure(pull)
-    return with_evidence(failure, after=[*delay_evidence, *_old_tag_evidence(pull)])
+    return with_evidence(failure, after=[*delay_evidence, *_resolver_evidence(pull)])
 
 
 def _explain_delay(context: PullContext) -> Cause:
@@ -94,12 +94,14 @@ def _is_download_longest_phase(pull: PullInfo) -> bool:
     return download_s >= max(pull.resolving_s, pull.unpacking_s or 0.0, pull.unread_s)
 
 
-def _old_tag_evidence(pull: PullInfo) -> list[str]:
-    """Return evidence if the pull may have got an old image, because the cluster has resolved a tag that can move."""
+def _resolver_evidence(pull: PullInfo) -> list[str]:
+    """Return evidence if the cluster has stepped in for the registry. For a tag, that may have given an old image."""
     if pull.resolver not in _RESOLVER_TEXTS:
         return []
 
-    reason = _RESOLVER_TEXTS[pull.resolver].format(registry=registry_of(pull))
+    reason = _RESOLVER_TEXTS[pull.resolver].format(registry=registry_of(pull), noun=pull.reference_noun)
+    if pull.reference_noun == "digest":
+        return [reason]
     if pull.digest_age_s is None:
         return [reason, "No node knew when the registry had last confirmed the digest."]
     return [reason, f"The registry had last confirmed the digest {format_span(pull.digest_age_s)} earlier."]

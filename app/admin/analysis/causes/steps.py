@@ -5,6 +5,7 @@ and after it, containerd unpacks the layers. The download itself is divided by w
 
 | Step | What was happening |
 | --- | --- |
+| approval | containerd was getting the manifests from the registry |
 | pauses | containerd had no open request |
 | waiting | Requests were open, but no part was arriving |
 | registry | A part was arriving from the registry |
@@ -46,6 +47,7 @@ from app.admin.analysis.causes.timeline import (
     request_period,
     segments_from,
     segments_of,
+    shareable_parts,
     speed_of,
     stalled_s,
 )
@@ -68,13 +70,15 @@ class _TimedStep(NamedTuple):
 def explain_longest_step(context: PullContext) -> Cause:
     """Return the step that took the most time, with the evidence of the next one if that took long too."""
     pull = context.pull
-    open_s = covered_s(request_period(pull, part) for part in pull.parts if part.requested_s is not None)
+    approval_s = covered_s(request_period(pull, part) for part in pull.parts if part.is_approval)
+    open_s = covered_s(request_period(pull, part) for part in shareable_parts(pull) if part.requested_s is not None)
     arriving_s = receiving_s(segments_of(pull))
     registry_s = receiving_s(segments_from("registry", pull))
     steps = [
         _TimedStep(pull.resolving_s, _explain_tag),
         _TimedStep(pull.unpacking_s or 0.0, _explain_unpacking),
-        _TimedStep(pull.seconds - max(open_s, arriving_s), _explain_pauses),
+        _TimedStep(approval_s, _explain_approval),
+        _TimedStep(pull.seconds - approval_s - max(open_s, arriving_s), _explain_pauses),
         _TimedStep(open_s - arriving_s, _explain_waiting),
         _TimedStep(registry_s, _explain_registry),
         _TimedStep(arriving_s - registry_s - pull.unread_s, _explain_peers),
@@ -102,10 +106,22 @@ def _explain_tag(context: PullContext, time: str) -> Cause:
     if busy_slots:
         return with_evidence(busy_slots, before=[f"{time} passed before containerd requested the manifest."])
 
+    noun = pull.reference_noun
     hint = None
     if pull.resolver == "registry":
-        hint = "The registry resolves the tag. The time includes DNS, the network and its token service."
-    return Cause(CauseKind.TAG, "Resolving the tag took the most time", [f"Resolving the tag took {time}."], hint)
+        hint = f"The registry resolves the {noun}. The time includes DNS, the network and its token service."
+    return Cause(
+        CauseKind.TAG, f"Resolving the {noun} took the most time", [f"Resolving the {noun} took {time}."], hint
+    )
+
+
+def _explain_approval(_context: PullContext, time: str) -> Cause:
+    return Cause(
+        CauseKind.APPROVAL,
+        "The registry's approval took the most time",
+        [f"Getting the manifests from the registry took {time}."],
+        hint="A working registry sends the manifests of each pull, so that it can refuse the pull.",
+    )
 
 
 def _explain_pauses(context: PullContext, time: str) -> Cause:
@@ -159,7 +175,7 @@ def _explain_waiting(context: PullContext, time: str) -> Cause:
     """Name the part that has waited longest, and the source that it was waiting for."""
     pull = context.pull
     cause = Cause(CauseKind.WAITING, "Waiting for data took the most time", [f"No data arrived for {time}."])
-    requested_parts = [part for part in pull.parts if part.requested_s is not None] or pull.parts
+    requested_parts = [part for part in shareable_parts(pull) if part.requested_s is not None] or pull.parts
     part = max(requested_parts, key=lambda each: request_period(pull, each).seconds - receiving_s(each.segments))
 
     # containerd's own download has stopped, for example because it restarted. The peer that sent the rest afterwards
@@ -205,7 +221,7 @@ def _is_longest_wait_after_registry(part: PartInfo) -> bool:
 def _explain_registry(context: PullContext, time: str) -> Cause:
     pull = context.pull
     cause = explain_registry_download(context, segments_from("registry", pull), receivers=[pull.node])
-    largest_part = max(pull.parts, key=lambda part: part.from_registry)
+    largest_part = max(shareable_parts(pull) or pull.parts, key=lambda part: part.from_registry)
     took = f"The download from the {pull.fallback_name} took {time}."
     return with_evidence(cause, before=[took], after=fallback_evidence(largest_part))
 

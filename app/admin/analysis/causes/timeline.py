@@ -54,8 +54,13 @@ def registry_of(pull: PullInfo) -> str:
     return pull.image.partition("/")[0]
 
 
+def shareable_parts(pull: PullInfo) -> list[PartInfo]:
+    """Return the parts without the approvals. Those would make the registry a sender of each pull from peers."""
+    return [part for part in pull.parts if not part.is_approval]
+
+
 def segments_of(pull: PullInfo) -> list[SegmentInfo]:
-    return [segment for part in pull.parts for segment in part.segments]
+    return [segment for part in shareable_parts(pull) for segment in part.segments]
 
 
 def segments_from(source: Literal["peers", "registry"], pull: PullInfo) -> list[SegmentInfo]:

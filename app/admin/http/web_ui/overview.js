@@ -68,7 +68,7 @@ function savingsPanel({ traffic, now_at, since_at, incomplete_nodes }) {
     <section aria-labelledby="saved">
       <h2 id="saved">Registry traffic saved</h2>
       <p class="big">${savedPercent} <small>in the last ${formatRoughDuration(now_at - since_at)}</small></p>
-      ${sourceBar(traffic.from_peers, traffic.from_registries)}
+      ${sourceBar(traffic.from_peers, Math.max(0, traffic.from_registries - traffic.approvals))}
       <dl class="totals">
         ${fact(colourKey("peers", "Peers"), formatBytes(traffic.from_peers))}
         ${fact(colourKey("registry", "Registries"), formatBytes(traffic.from_registries))}

@@ -9,7 +9,7 @@ import {
   formatTimeOfDay,
 } from "./format.js";
 import { groupBy, unique } from "./lists.js";
-import { countFailovers, fallbackNameOf, layersOf, shareFromPeers } from "./pull_model.js";
+import { countFailovers, fallbackBytesOf, fallbackNameOf, layersOf, shareFromPeers } from "./pull_model.js";
 import {
   causeBox, failoverBadge, formatProgress, noManifestCard, otherHostsNote, partName, pullProgressBar, sourceLegend,
 } from "./pull_widgets.js";
@@ -84,6 +84,8 @@ function describePull(pull) {
   const sentences = [];
   if (pull.state !== "done") sentences.push(`${formatProgress(pull)} have arrived.`);
   if (pull.from_peers) sentences.push(describePeers(pull));
+  const hasOnlyApprovals = pull.approvals && !fallbackBytesOf(pull);
+  if (hasOnlyApprovals) sentences.push("The registry sent only manifests, to approve the pull.");
   if (!pull.parts.length) sentences.push("The node's report had no room for the parts of this pull.");
 
   const presentLayers = layersOf(pull).filter((layer) => layer.state === "present");
@@ -102,7 +104,8 @@ function describePull(pull) {
 }
 
 function describePeers(pull) {
-  const share = `${formatPercent(shareFromPeers(pull))} of the bytes came from peers`;
+  const bytes = pull.approvals ? "the bytes of the config and the layers" : "the bytes";
+  const share = `${formatPercent(shareFromPeers(pull))} of ${bytes} came from peers`;
   const peers = unique(pull.parts.flatMap((part) => part.peers));
   if (!peers.length) return `${share}.`;
   return `${share}: ${formatNames(peers, { maxShown: 5 })}.`;

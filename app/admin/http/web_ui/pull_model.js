@@ -26,6 +26,7 @@ export const REGISTRY = "";
  * @property {PullInfo[]} failed
  * @property {number} from_peers Bytes, named as in a pull.
  * @property {number} from_registry
+ * @property {number} approvals
  */
 
 /**
@@ -40,6 +41,7 @@ export const REGISTRY = "";
 
 export const startOf = (pull) => pull.began_at - pull.resolving_s;
 export const endOf = (pull) => pull.began_at + pull.seconds + (pull.unpacking_s ?? 0);
+export const referenceNounOf = (image) => (image.includes("@") ? "digest" : "tag");
 export const layersOf = (pull) => pull.parts.filter((part) => part.kind === "layer");
 export const countFailovers = (pull) => sumOf(pull.parts, (part) => part.failovers);
 
@@ -49,9 +51,13 @@ export function progressOf(pull) {
   return Math.min(1, pull.received / pull.size || 0); // both are 0 at first
 }
 
-/** Returns how much of a pull's or a rollout's download came from peers, from 0 to 1. */
-export function shareFromPeers({ from_peers, from_registry }) {
-  const downloaded = from_peers + from_registry;
+/** Returns the bytes of a pull or a rollout that fell back. `approvals` are manifests, which no peer may send. */
+export const fallbackBytesOf = ({ from_registry, approvals }) => Math.max(0, from_registry - approvals);
+
+/** Returns how much of a pull's or a rollout's download came from peers, from 0 to 1. Approvals don't count. */
+export function shareFromPeers(pull) {
+  const { from_peers } = pull;
+  const downloaded = from_peers + fallbackBytesOf(pull);
   return downloaded ? from_peers / downloaded : 0;
 }
 
@@ -139,5 +145,6 @@ export function summarizeRollout(attempts) {
     failed: pulls.filter((pull) => pull.state === "failed"),
     from_peers: sumOf(attempts, (attempt) => attempt.from_peers),
     from_registry: sumOf(attempts, (attempt) => attempt.from_registry),
+    approvals: sumOf(attempts, (attempt) => attempt.approvals),
   };
 }

@@ -7,7 +7,7 @@ import {
   capitalize, formatBytes, formatCount, formatNumber, formatPercent, formatRoughDuration, shortenNodeName,
 } from "./format.js";
 import { sorted, sumOf } from "./lists.js";
-import { rolloutsOf, shareFromPeers } from "./pull_model.js";
+import { fallbackBytesOf, rolloutsOf, shareFromPeers } from "./pull_model.js";
 import { rolloutDuration, rolloutUrl, sourceLegend } from "./pull_widgets.js";
 import { rolloutCard } from "./rollout.js";
 import { repeat } from "./vendor/lit-html/directives/repeat.js";
@@ -157,7 +157,7 @@ function finishedRow(rollout, nowAt) {
     <tr>
       <td class="main"><a href=${rolloutUrl(rollout)}>${imageName(rollout.image)}</a> ${failureSummary(rollout)}</td>
       <td class="medium-up ellipsis">${pulledBy}</td>
-      <td><span class="share">${sourceBar(from_peers, from_registry)}${percentFromPeers}</span></td>
+      <td><span class="share">${sourceBar(from_peers, fallbackBytesOf(rollout))}${percentFromPeers}</span></td>
       <td class="numeric medium-up">${formatBytes(from_peers + from_registry)}</td>
       <td class="numeric medium-up">${rolloutDuration(rollout)}</td>
       <td class="numeric muted wide-up">${formatRoughDuration(nowAt - rollout.endedAt)} ago</td>

@@ -5,9 +5,9 @@
 //
 //     Layer 4f4fb700ef54    ░░░████████|░░▓▓▓▓▓▓      ░ waiting   █ from peers   | failover   ▓ from the registry
 
-import { formatBytes, formatCount, formatDuration, shortenNodeName } from "./format.js";
+import { capitalize, formatBytes, formatCount, formatDuration, shortenNodeName } from "./format.js";
 import { maxOf, minOf, sorted } from "./lists.js";
-import { endOf, fallbackNameOf, layersOf, startOf } from "./pull_model.js";
+import { endOf, fallbackNameOf, layersOf, referenceNounOf, startOf } from "./pull_model.js";
 import { partName, pullUrl } from "./pull_widgets.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
 import { colourKey } from "./widgets.js";
@@ -29,7 +29,7 @@ const MAX_ROLLOUT_ROWS = 60;
 /** Draws a row for the pull's tag, for each part that was requested, and for the unpacking. */
 export function pullWaterfall(pull) {
   const rows = [
-    { label: "Tag", bars: tagBars(pull) },
+    { label: capitalize(referenceNounOf(pull.image)), bars: tagBars(pull) },
     ...pull.parts.map((part) => ({ label: partName(part), bars: partBars(pull, part) })),
     { label: "Unpacking", bars: unpackingBars(pull) },
   ];
@@ -62,10 +62,11 @@ function makeBar(pull, { kind, fromS, toS, text = BAR_NAMES[kind] }) {
 function tagBars(pull) {
   if (!pull.resolving_s) return [];
   const times = { fromS: -pull.resolving_s, toS: 0 };
+  const noun = referenceNounOf(pull.image);
   if (pull.resolver === "registry") {
-    return [makeBar(pull, { kind: "registry", ...times, text: "The registry resolves the tag" })];
+    return [makeBar(pull, { kind: "registry", ...times, text: `The registry resolves the ${noun}` })];
   }
-  return [makeBar(pull, { kind: "peers", ...times, text: "The cluster resolves the tag" })];
+  return [makeBar(pull, { kind: "peers", ...times, text: `The cluster resolves the ${noun}` })];
 }
 
 function unpackingBars(pull) {
