@@ -96,12 +96,21 @@ def test_an_image_is_lost_if_a_layer_is_on_no_node(
     assert response["incomplete"] == (0 if is_lost else 1)
 
 
-def test_a_layer_that_belongs_to_another_image_is_not_lost(fleet_of: FleetOf) -> None:
+@pytest.mark.parametrize(
+    ("other_image", "lost_count"),
+    [
+        pytest.param("docker.io/library/web:2", 0, id="same repository"),
+        pytest.param("quay.io/tool:1", 1, id="another repository"),
+    ],
+)
+def test_a_layer_of_another_image_counts_only_in_the_same_repository(
+    fleet_of: FleetOf, other_image: str, lost_count: int
+) -> None:
     fleet = fleet_of(2)
-    fleet.store.put_image("quay.io/tool:1", build_image([b"base"]))
+    fleet.store.put_image(other_image, build_image([b"base"]))
     fleet.mirrors[1].images = [replace(held_image(WEB), is_complete=False, missing=(BASE_LAYER,))]
 
-    assert get_json(fleet, "images", scope="cluster")["lost"] == 0
+    assert get_json(fleet, "images", scope="cluster")["lost"] == lost_count
 
 
 def test_an_index_without_the_nodes_platform_is_no_last_copy(fleet_of: FleetOf) -> None:

@@ -10,45 +10,37 @@ a peer whose filter matches the layer is a *candidate*. Filters can match by cha
 In each test, the node has an image whose layer `base` is missing, and only the registry `reg.test` is in an air gap.
 """
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import NamedTuple
 
 import pytest
 
 from app.admin.analysis.lost_images import OwnLostImages
 from app.admin.reporting.own_images import OwnImages
 from app.directory.directory import FilterStatus
+from app.oci.key import parse_image_name
 from app.oci.platform import own_platform, runnable_platforms
-from app.peers.errors import PeerError
-from app.peers.http_message import ResponseHead
-from gossip.membership import Member
+from lab.fakes.peers import Behaviour, closing, members, serving, status
 from lab.fakes.permissive import make_air_gaps
 from lab.images import TestImage, build_image, build_index
 from tests.app.admin.reporting_node import ReportingNode
+from tests.app.fetch.relaying_node import relaying_node
 
 NAME = "reg.test/shop/web:1"
 IMAGE = build_image([b"base", b"web"], own_platform())
 BASE_LAYER = IMAGE.layers[0].digest
 IMAGE_IS_LOST = f"no node offers some layer of {NAME}"
 NO_PROBLEM = ""
-#: In place of an HTTP status, for a peer that does not respond.
-NO_RESPONSE = None
+#: How a peer responds to a request for the base layer.
+HAS_IT = serving(b"base")
+LACKS_IT = status(404)
+IS_BUSY = status(503)
 
 
-@dataclass
-class FakePeers:
-    """Responds to the node's HEAD requests for a layer."""
-
-    #: By the peer's name. The default is 404, and `NO_RESPONSE` is a timeout.
-    http_statuses: dict[str, int | None] = field(default_factory=dict)
-    asked_peers: list[str] = field(default_factory=list)
-
-    def head(self, member: Member, _path: str, _headers: Mapping[str, str], _timeout_s: float) -> ResponseHead:
-        self.asked_peers.append(member.name)
-        http_status = self.http_statuses.get(member.name, 404)
-        if http_status is None:
-            raise PeerError("timeout", member.name, "did not answer in time")
-        return ResponseHead(http_status, {"content-length": "4"})
+class Search(NamedTuple):
+    problem: str
+    request_count: int
 
 
 def _node_without_base_layer(image: TestImage = IMAGE, *, name: str = NAME, **options: str) -> ReportingNode:
@@ -58,57 +50,68 @@ def _node_without_base_layer(image: TestImage = IMAGE, *, name: str = NAME, **op
     return node
 
 
-def _add_candidates(node: ReportingNode, *, http_statuses: list[int | None]) -> FakePeers:
-    """Add a peer for each status, whose filter matches the base layer."""
-    peers = FakePeers({f"peer-{number}": http_status for number, http_status in enumerate(http_statuses)})
-    node.directory.holders[BASE_LAYER.fingerprint] = [replace(node.peer, name=name) for name in peers.http_statuses]
-    return peers
-
-
-def _find_problem(node: ReportingNode, peers: FakePeers) -> str:
-    """Return the text about the node's lost images, if only `reg.test` is in an air gap."""
-    status = replace(node.status, air_gaps=make_air_gaps("reg.test"))
-    return OwnLostImages(status, peers).problem  # type: ignore[arg-type]
+def _search(node: ReportingNode, candidates: Sequence[Behaviour] = ()) -> Search:
+    """Look for the node's lost images, if the filters of these peers match the base layer in each repository."""
+    node_status = replace(node.status, air_gaps=make_air_gaps("reg.test"))
+    with relaying_node(*candidates) as pull_path:
+        for image in node.store.inventory.images():
+            blob = replace(parse_image_name(image.name), reference=BASE_LAYER)
+            node.directory.holders[blob.fingerprint] = members(pull_path.holders)
+        problem = OwnLostImages(node_status, pull_path.finder).problem
+        return Search(problem, request_count=sum(len(peer.requests) for peer in pull_path.holders))
 
 
 # -- a layer counts as lost only if that is certain, and finding out costs few requests --
 
 
 @pytest.mark.parametrize(
-    ("http_statuses", "problem"),
+    ("candidates", "problem"),
     [
         pytest.param([], IMAGE_IS_LOST, id="no filter matches"),
-        pytest.param([404, 404, 404], IMAGE_IS_LOST, id="filters match by chance"),
-        pytest.param([404, 200], NO_PROBLEM, id="a peer has it"),
-        pytest.param([404, 503], NO_PROBLEM, id="a busy peer may have it"),
-        pytest.param([404, NO_RESPONSE], NO_PROBLEM, id="a silent peer may have it"),
+        pytest.param([LACKS_IT, LACKS_IT, LACKS_IT], IMAGE_IS_LOST, id="filters match by chance"),
+        pytest.param([LACKS_IT, HAS_IT], NO_PROBLEM, id="a peer has it"),
+        pytest.param([LACKS_IT, IS_BUSY], NO_PROBLEM, id="a busy peer may have it"),
+        pytest.param([LACKS_IT, closing], NO_PROBLEM, id="a peer without a response may have it"),
     ],
 )
-def test_a_layer_is_lost_if_each_candidate_denies_it(http_statuses: list[int | None], problem: str) -> None:
-    node = _node_without_base_layer()
-    peers = _add_candidates(node, http_statuses=http_statuses)
-
-    assert _find_problem(node, peers) == problem
+def test_a_layer_is_lost_if_each_candidate_denies_it(candidates: list[Behaviour], problem: str) -> None:
+    assert _search(_node_without_base_layer(), candidates).problem == problem
 
 
 def test_a_layer_with_many_candidates_costs_no_request() -> None:
     """More than eight filters don't all match by chance, so some peer surely has the layer."""
-    node = _node_without_base_layer()
-    peers = _add_candidates(node, http_statuses=[200] * 100)
-
-    assert _find_problem(node, peers) == NO_PROBLEM
-    assert peers.asked_peers == []
+    assert _search(_node_without_base_layer(), [HAS_IT] * 9) == Search(NO_PROBLEM, request_count=0)
 
 
-def test_a_layer_of_several_images_costs_only_one_request() -> None:
+def test_a_layer_of_several_images_in_a_repository_costs_only_one_request() -> None:
     node = _node_without_base_layer()
     node.store.put_image(f"reg.test/shop/web@{IMAGE.digest}", IMAGE)  # a second name for the same image
-    node.store.put_image("reg.test/tool:2", build_image([b"base", b"tool"], own_platform()))
+    node.store.put_image("reg.test/shop/web:2", build_image([b"base", b"web 2"], own_platform()))
     node.store.drop_blob(BASE_LAYER)
-    peers = _add_candidates(node, http_statuses=[404])
 
-    assert _find_problem(node, peers) == f"{IMAGE_IS_LOST}, reg.test/tool:2"
-    assert peers.asked_peers == ["peer-0"]
+    assert _search(node, [LACKS_IT]) == Search(f"{IMAGE_IS_LOST}, reg.test/shop/web:2", request_count=1)
+
+
+def _node_with_base_layer_of_another_repository() -> ReportingNode:
+    """The layer has come with a later pull, so the node does not serve it in the repository of the first image."""
+    node = ReportingNode()
+    node.store.put_image(NAME, IMAGE, updated_at=100)
+    node.store.drop_blob(BASE_LAYER)
+    node.store.put_blob(b"base", sources=[("reg.test", "tool")], committed_at=200)
+    return node
+
+
+def test_a_layer_is_lost_although_another_repository_has_it() -> None:
+    assert _search(_node_with_base_layer_of_another_repository()).problem == IMAGE_IS_LOST
+
+
+def test_the_report_of_images_counts_a_layer_of_another_repository_as_missing() -> None:
+    node = _node_with_base_layer_of_another_repository()
+
+    (image,) = OwnImages(node.status).report(for_peer=True).images
+
+    assert not image.is_complete
+    assert image.missing == (str(BASE_LAYER),)
 
 
 def test_nothing_is_lost_while_a_mirror_of_another_protocol_version_may_have_it() -> None:
@@ -121,18 +124,22 @@ def test_nothing_is_lost_while_a_mirror_of_another_protocol_version_may_have_it(
 def test_nothing_is_lost_before_the_peers_filters_have_arrived() -> None:
     node = _node_without_base_layer(why_not_ready="waiting for the peers to report their content")
 
-    assert _find_problem(node, FakePeers()) == NO_PROBLEM
+    assert _search(node).problem == NO_PROBLEM
 
 
 @pytest.mark.parametrize(
-    ("http_status", "problem"),
-    [pytest.param(200, NO_PROBLEM, id="it has the layer"), pytest.param(404, IMAGE_IS_LOST, id="it lacks it")],
+    ("behaviour", "problem"),
+    [pytest.param(HAS_IT, NO_PROBLEM, id="it has the layer"), pytest.param(LACKS_IT, IMAGE_IS_LOST, id="it lacks it")],
 )
-def test_a_new_peer_whose_filter_has_not_arrived_is_asked_too(http_status: int, problem: str) -> None:
+def test_a_new_peer_whose_filter_has_not_arrived_is_asked_too(behaviour: Behaviour, problem: str) -> None:
     node = _node_without_base_layer()
-    node.directory.rows[node.peer.name] = FilterStatus(keys=None, age_s=1.0, misses={})  # no filter yet
+    with relaying_node(behaviour) as pull_path:
+        (new_peer,) = members(pull_path.holders)
+        node.directory.rows[new_peer.name] = FilterStatus(keys=None, age_s=1.0, misses={})  # no filter yet
+        membership = pull_path.directory.membership
+        node_status = replace(node.status, air_gaps=make_air_gaps("reg.test"), membership=membership)
 
-    assert _find_problem(node, FakePeers({node.peer.name: http_status})) == problem
+        assert OwnLostImages(node_status, pull_path.finder).problem == problem
 
 
 @pytest.mark.parametrize(
@@ -147,10 +154,8 @@ def test_a_new_peer_whose_filter_has_not_arrived_is_asked_too(http_status: int, 
 def test_only_shared_images_in_an_air_gap_count(name: str, options: dict[str, str]) -> None:
     """Peers get no request for other images, and can't read their names in a finding of the doctor."""
     node = _node_without_base_layer(name=name, **options)
-    peers = _add_candidates(node, http_statuses=[404])
 
-    assert _find_problem(node, peers) == NO_PROBLEM
-    assert peers.asked_peers == []
+    assert _search(node, [LACKS_IT]) == Search(NO_PROBLEM, request_count=0)
 
 
 # -- platforms: of an index, a node needs only the *build* that it runs --
@@ -177,10 +182,11 @@ COMPATIBLE_INDEX = build_index({COMPATIBLE_PLATFORM: build_image([b"base"], COMP
         ),
         pytest.param(build_index({"plan9/mips": FOREIGN_BUILD}), NO_PROBLEM, id="foreign index"),
         pytest.param(FOREIGN_BUILD, NO_PROBLEM, id="foreign manifest"),
+        pytest.param(build_index({own_platform(): FOREIGN_BUILD}), IMAGE_IS_LOST, id="the index overrules the config"),
     ],
 )
 def test_only_the_build_that_this_node_runs_can_be_lost(image: TestImage, problem: str) -> None:
-    assert _find_problem(_node_without_base_layer(image), FakePeers()) == problem
+    assert _search(_node_without_base_layer(image)).problem == problem
 
 
 @pytest.mark.parametrize(
@@ -195,8 +201,8 @@ def test_the_report_of_images_judges_a_compatible_build_in_an_air_gap(
 ) -> None:
     """The API's list of images is made from that report, and must agree with the doctor."""
     node = _node_without_base_layer(COMPATIBLE_INDEX)
-    status = replace(node.status, air_gaps=make_air_gaps(registry_in_air_gap))
+    node_status = replace(node.status, air_gaps=make_air_gaps(registry_in_air_gap))
 
-    (image,) = OwnImages(status).report(for_peer=True).images
+    (image,) = OwnImages(node_status).report(for_peer=True).images
 
     assert image.missing == missing_layers
