@@ -118,7 +118,7 @@ def test_nothing_is_lost_while_a_mirror_of_another_protocol_version_may_have_it(
     node = _node_without_base_layer()
     node.directory.has_other_protocol = True
 
-    assert _find_problem(node, FakePeers()) == NO_PROBLEM
+    assert _search(node).problem == NO_PROBLEM
 
 
 def test_nothing_is_lost_before_the_peers_filters_have_arrived() -> None:

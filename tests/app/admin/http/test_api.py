@@ -16,6 +16,7 @@ from app.admin.documents import (
     Traffic,
 )
 from app.doctor.diagnosis import Finding
+from app.oci.key import Digest, Key
 from gossip.membership import Member, MemberState
 from lab.fakes.admin import FakeFleet, fake_mirror, held_image
 from tests.app.admin.fleet import WEB, FleetOf, finished_pull, frozen_clock, get_json, running_pull, set_report
@@ -107,6 +108,19 @@ def test_explain_names_a_recent_failure_on_any_node(fleet_of: FleetOf, failing_n
     assert for_cluster["summary"].startswith(summary_start)
     assert for_cluster["resolver_text"].startswith("docker.io is down")
     assert "failed" not in for_other_tag["summary"]
+
+
+def test_explain_looks_for_a_bare_digest_in_the_repositories_that_peers_report(fleet_of: FleetOf) -> None:
+    fleet = fleet_of(3)
+    fleet.mirrors[1].images = [held_image(SHOP), held_image("no name")]
+    fleet.mirrors[2].fault = "refuses"
+    layer = Digest.of(b"layer")
+    fleet.holders[Key("registry.example", "shop/web", layer).fingerprint] = [fleet.mirrors[1].member]
+
+    explanation = get_json(fleet, "explain", image=str(layer))
+
+    assert [holder["node"] for holder in explanation["holders"]] == ["node-1"]
+    assert "This leaves out 1 node, whose report is missing." in explanation["summary"]
 
 
 def test_explain_names_a_pull_that_failed_during_its_download(fleet_of: FleetOf) -> None:

@@ -102,6 +102,25 @@ def test_the_list_has_the_running_pulls_and_then_the_finished_ones(stub_api: Stu
     ]
 
 
+def test_a_pull_whose_layers_came_from_peers_has_saved_all_despite_its_approval(stub_api: StubApi) -> None:
+    approved_pull = replace(DONE_PULL, from_peers=40_000, from_registry=2000, approvals=2000)
+    stub_api.respond_with(_pull_list(running=[], finished=[approved_pull]))
+
+    assert " 100% " in _output_as_one_line(stub_api.url)
+
+
+def test_a_pull_that_lacked_a_grant_is_listed_with_the_reason(stub_api: StubApi) -> None:
+    refused_pull = replace(
+        FAILED_PULL, digest=None, size=0, from_peers=0, from_registry=0, parts=[], problem="had no grant"
+    )
+    stub_api.respond_with(_pull_list(running=[], finished=[refused_pull]))
+
+    output = _output_as_one_line(stub_api.url)
+
+    assert "redis:7 failed" in output
+    assert output.endswith("redis:7: had no grant")
+
+
 def test_on_a_terminal_the_list_has_coloured_bars_and_fits_into_80_columns(stub_api: StubApi) -> None:
     long = replace(
         RUNNING_PULL, node="ip-10-0-12-34.eu-west-1.compute.internal", image=f"registry.example/{'a' * 60}:1"
