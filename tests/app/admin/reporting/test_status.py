@@ -69,6 +69,7 @@ def test_the_status_has_the_addresses_and_counts_of_all_components() -> None:
             "across_zones": 0,
             "zone_unknown": 0,
             "saved_share": None,
+            "approvals": 0,
         },
         "from_peers_at": None,
         "requests_running": 0,
