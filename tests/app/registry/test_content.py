@@ -65,7 +65,7 @@ def test_a_layer_is_served_as_an_octet_stream(mirror: RegistryApp) -> None:
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_blobs_are_served_by_each_digest_algorithm_that_containerd_accepts(mirror: RegistryApp, algorithm: str) -> None:
     digest = mirror.store.put_blob(b"long hash", algorithm=algorithm)
-    assert mirror.client().get(f"/v2/a/blobs/{digest}").data == b"long hash"
+    assert mirror.client().get(f"/v2/library/nginx/blobs/{digest}").data == b"long hash"
 
 
 def test_a_manifest_is_also_served_below_blobs(mirror: RegistryApp) -> None:

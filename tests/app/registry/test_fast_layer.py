@@ -54,7 +54,8 @@ def call_app(app: Any, method: str, url: str, headers: dict[str, str] | None = N
     def start_response(status: str, fields: list[tuple[str, str]], _exc_info: object = None) -> None:
         response.update(status=status, headers=list(fields))
 
-    body = with_iterable_bodies(app)(create_environ(url, method=method, headers=headers), start_response)
+    environ = create_environ(url, method=method, headers=headers) | {"REMOTE_ADDR": "127.0.0.1"}
+    body = with_iterable_bodies(app)(environ, start_response)
     response["body"] = b"".join(body)
     if hasattr(body, "close"):
         body.close()

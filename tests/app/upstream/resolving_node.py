@@ -23,7 +23,7 @@ import gevent
 from app.content.values import Image, PullSecret
 from app.oci.entry import Entry
 from app.oci.key import Key, parse_image_name
-from app.source import Client, HolderCounts, Kind, Query
+from app.source import Body, Client, Content, HolderCounts, Kind, LatestTag, Query, SourceGone, Span
 from app.upstream.rule import RESOLVER_BY_ACTION
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import MIRROR_ADDRESS, NO_TAG, FakeUpstream, make_tag_rule
@@ -42,6 +42,20 @@ HOLDERS_CONFIRMATION_AGE_S = 50.0
 RETRY_PAUSE_S = 10.0
 #: A pattern for `immutable` and `stale`.
 ALL_TAGS = "."
+
+
+def _refuse_to_send(_span: Span) -> Body:
+    raise SourceGone("these tests download nothing")
+
+
+def content_at_holder(image: TestImage) -> Content:
+    """Return the image's manifest or index, as the search among peers finds it."""
+    return Content(image.target, open=_refuse_to_send, manifest=image.top.content)
+
+
+def latest_at_holder(image: TestImage) -> LatestTag:
+    """Return the result of a search that has found this image for a name."""
+    return LatestTag(content_at_holder(image), HOLDERS_CONFIRMATION_AGE_S, HolderCounts())
 
 
 class TagOutcome(Enum):
@@ -126,7 +140,7 @@ class ResolvingNode:
         if action not in RESOLVER_BY_ACTION:
             self.rule.record_decline(query)
             return TagOutcome.LEFT_TO_REGISTRY
-        self.rule.record_resolution(tag, action, OLD_IMAGE.digest, HOLDERS_CONFIRMATION_AGE_S, HolderCounts())
+        self.rule.record_resolution(tag, action, latest_at_holder(OLD_IMAGE))
         return TagOutcome(RESOLVER_BY_ACTION[action])
 
     def begin_pull(self, tag: Key = TAG, *, keeps_running: bool = False) -> TagOutcome:

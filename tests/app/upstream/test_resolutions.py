@@ -10,16 +10,15 @@ images with a single manifest.
 
 import pytest
 
-from app.source import HolderCounts
 from app.upstream.decision import TagAction
 from lab.images import TestImage, build_image, build_index
 from tests.app.upstream.resolving_node import (
     ALL_TAGS,
-    HOLDERS_CONFIRMATION_AGE_S,
     TAG,
     MakeNode,
     ResolvingNode,
     TagOutcome,
+    latest_at_holder,
 )
 
 AMD64 = build_image([b"amd64"], platform="linux/amd64")
@@ -29,9 +28,7 @@ INDEX = build_index({"linux/amd64": AMD64, "linux/arm64": ARM64})
 
 def _begin_pull_that_gets_the_index_from_the_cluster(node: ResolvingNode) -> None:
     node.create_lease()  # containerd's sign that a pull is running
-    node.rule.record_resolution(
-        TAG, TagAction.RESOLVE_IMMUTABLE, INDEX.digest, HOLDERS_CONFIRMATION_AGE_S, HolderCounts()
-    )
+    node.rule.record_resolution(TAG, TagAction.RESOLVE_IMMUTABLE, latest_at_holder(INDEX))
     node.request_manifest(INDEX)
     node.store.put_blob(INDEX.top.content)
 

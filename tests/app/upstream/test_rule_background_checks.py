@@ -73,24 +73,14 @@ def _leave_pull_by_digest_to_registry(node: ResolvingNode, image: TestImage) -> 
 
 
 @pytest.mark.parametrize(
-    ("image", "is_checked"),
-    [
-        pytest.param(OLD_IMAGE, False, id="the node has the manifest"),
-        pytest.param(NEW_IMAGE, True, id="the node lacks the manifest"),
-    ],
+    "image",
+    [pytest.param(OLD_IMAGE, id="the node has the manifest"), pytest.param(NEW_IMAGE, id="the node lacks it")],
 )
-def test_a_pull_by_digest_causes_a_check_only_if_its_manifest_is_missing(
-    make_node: MakeNode, image: TestImage, is_checked: bool
-) -> None:
-    """If the node has the manifest, containerd never requests it. The mirror would take that silence for a failure.
-
-    A check would be useless, too. The mirror leaves such a pull to the registry only under `--strict-registry`, and
-    then does so whether or not the registry works.
-    """
+def test_a_pull_by_digest_that_waits_for_the_registry_causes_a_check(make_node: MakeNode, image: TestImage) -> None:
+    """The registry must approve the pull even if the node has the image, so it can hang there in both cases."""
     node = make_node()
 
     _leave_pull_by_digest_to_registry(node, image)
     node.pass_time(LONG_ENOUGH_FOR_A_CHECK_S)
 
-    has_made_check = node.upstream.checked != []
-    assert has_made_check is is_checked
+    assert [name.reference for name in node.upstream.checked] == [image.digest]
