@@ -1,80 +1,172 @@
-"""Tells an operator who would resolve a name now, by the rules that a pull follows. It makes no check."""
+"""Tells an operator who would resolve a name, and who could pull it in an outage. It makes no check of the registry.
 
-from dataclasses import replace
-from typing import NamedTuple
+It follows an imagined request through the rules that a pull follows, and only puts their result into words.
+"""
+
+from dataclasses import dataclass, replace
+from typing import Literal, NamedTuple
 
 from app.oci.entry import Entry
-from app.oci.key import Key
+from app.oci.key import Digest, Key
 from app.oci.platform import own_platform
 from app.upstream.decision import CheckFacts, TagAction, TagRequest, TagSetting, decide_after_check, decide_on_arrival
+from app.upstream.grants import EVERYBODY, NODE
 from app.upstream.result import CheckReport, CheckResult
 from app.upstream.rule import TagRule
 
+_EARN_GRANT = (
+    "A pod can earn a grant by pulling the image from the working registry, onto a node that lacks it. To let every pod"
+    " have it in an outage, list its repository in --shared-registry (chart: sharedRegistries)."
+)
 
-class Prediction(NamedTuple):
+
+class ResolverPrediction(NamedTuple):
     cluster_resolves: bool
     reason: str
 
 
-def predict(
-    rule: TagRule, tag: Key, has_holder: bool, is_down: bool = False, lacks_platform: bool = False
-) -> Prediction:
-    """Return whether the cluster would resolve this tag according to the checks so far, and why.
+class OutagePrediction(NamedTuple):
+    """Which pods on this node could pull an image while its registry is down."""
 
-    `is_down` says that other nodes have found the registry down, and `lacks_platform` that the peers' image has no
-    manifest for this node's platform.
-    """
-    now = rule.clock()
-    is_down = is_down or rule.registries.is_down(tag)
-    request = rule.describe_request(tag, Entry.PLAIN, begins_pull=True, has_holder=has_holder)
-    action = _predict_action(rule, tag, request, now, is_down=is_down)
-
-    if rule.air_gaps.has(tag.registry):
-        return _predict_in_air_gap(request, lacks_platform=lacks_platform)
-    if request.setting is TagSetting.LOCAL:
-        return Prediction(False, f"each node may have a different registry at {tag.registry}, so that one is asked")
-
-    if action is TagAction.RESOLVE_IMMUTABLE and lacks_platform:
-        return Prediction(False, "the tag matches --immutable-tags, but the peers' image is for other platforms")
-
-    if has_holder and action.is_resolution_by_cluster:
-        reasons = {
-            TagAction.RESOLVE_IMMUTABLE: "the tag matches --immutable-tags",
-            TagAction.RESOLVE_OUTAGE: f"{tag.registry} is down",
-            TagAction.RESOLVE_STALE: f"the last attempt got no digest from {tag.registry} (--stale-tags)",
-        }
-        return Prediction(True, reasons[action])
-
-    if is_down:
-        reason = f"{tag.registry} is down, and no node can resolve the tag, so the pull would fail"
-    elif has_holder and request.setting is TagSetting.STALE and rule.immutable.search(tag.image_name):
-        reason = "the tag matches --immutable-tags, but it recently led to content that no node has"
-    else:
-        reason = f"{tag.registry} checks the credential, and says which image the tag means now"
-    return Prediction(False, reason)
+    pods: Literal["everybody", "pool", "secret", "nobody"]
+    #: A clause that says who, and why.
+    text: str
+    #: Sentences on how to get the missing grant, or None if no grant is missing.
+    advice: str | None = None
 
 
-def _predict_action(rule: TagRule, tag: Key, at_plain_entry: TagRequest, now: float, *, is_down: bool) -> TagAction:
-    """Follow a request through both entries, as if the registry gave it no digest. Makes no check."""
-    at_last_entry = replace(at_plain_entry, entry=Entry.LAST)
-    action = decide_on_arrival(at_plain_entry)
-    if action is TagAction.DECLINE:
-        action = decide_on_arrival(at_last_entry)
-    if action is not TagAction.CHECK:
-        return action
+@dataclass(frozen=True, slots=True)
+class PullPredictor:
+    """Predicts a pull of one name on this node."""
 
-    assumed_report = CheckReport(CheckResult.FAILS if is_down else CheckResult.UNKNOWN)
-    attempt_at = rule.registries.health_of(tag).stale_attempts.oldest_at(tag, secret_id=None, now=now)
-    facts = CheckFacts(assumed_report, has_outage=is_down, earlier_attempt_age_s=now - attempt_at)
-    return decide_after_check(at_last_entry, facts)
+    rule: TagRule
+    name: Key
+    #: The image that the cluster would give for the name, or None if no node serves the name.
+    digest: Digest | None
+    #: Whether that is a peer's image without a manifest for this node's platform.
+    lacks_platform: bool
 
+    # -- now --
 
-def _predict_in_air_gap(request: TagRequest, *, lacks_platform: bool) -> Prediction:
-    """Predict a pull for which the cluster is the only resolver, whether or not it succeeds."""
-    if request.setting is not TagSetting.IMMUTABLE:
-        return Prediction(True, "the tag does not match --immutable-tags, so the pull would fail in this air gap")
-    if not request.has_holder:
-        return Prediction(True, "this is an air gap, and no node has the tag")
-    if lacks_platform:
-        return Prediction(True, f"this is an air gap, and no node has the tag for {own_platform()}")
-    return Prediction(True, f"this is an air gap, so the newest build for {own_platform()} wins")
+    def predict_resolver(self, *, is_down: bool) -> ResolverPrediction:
+        """Return whether the cluster would resolve the name now, and why."""
+        registry = self.name.registry
+        request = self._describe_request()
+        if self.rule.air_gaps.has(registry):
+            return ResolverPrediction(True, self._describe_air_gap(request))
+        if request.setting is TagSetting.LOCAL:
+            return ResolverPrediction(
+                False, f"each node may have a different registry at {registry}, so that one is asked"
+            )
+
+        action = self._predict_action(request, is_down=is_down)
+        if action is TagAction.RESOLVE_IMMUTABLE and self.lacks_platform:
+            return ResolverPrediction(
+                False, "the tag matches --immutable-tags, but the peers' image is for other platforms"
+            )
+
+        if request.has_holder and action.is_resolution_by_cluster:
+            reasons = {
+                TagAction.RESOLVE_IMMUTABLE: f"the {self._noun} matches --immutable-tags",
+                TagAction.RESOLVE_OUTAGE: f"{registry} is down",
+                TagAction.RESOLVE_STALE: f"the last attempt got no digest from {registry} (--stale-tags)",
+            }
+            only_with_grant = ", and the pod needs a grant" if self.rule.needs_grant(self.name) else ""
+            return ResolverPrediction(True, reasons[action] + only_with_grant)
+
+        if is_down:
+            reason = f"{registry} is down, and {self._describe_obstacle(request)}, so the pull would fail"
+        elif request.has_holder and request.setting is TagSetting.STALE and self.rule.is_immutable(self.name):
+            reason = "the tag matches --immutable-tags, but it recently led to content that no node has"
+        elif request.is_digest:
+            reason = f"{registry} checks the credential, and says whether it still has the image"
+        else:
+            reason = f"{registry} checks the credential, and says which image the tag means now"
+        return ResolverPrediction(False, reason)
+
+    def needs_registry_for_manifests(self) -> bool:
+        """Return whether a registry that has resolved the name would send the manifests too."""
+        return self.digest is None or self.rule.needs_registry(replace(self.name, reference=self.digest))
+
+    def _describe_air_gap(self, request: TagRequest) -> str:
+        """Say what the cluster does as the only resolver, whether or not the pull succeeds."""
+        if request.setting is not TagSetting.IMMUTABLE:
+            return "the tag does not match --immutable-tags, so the pull would fail in this air gap"
+        if not request.has_holder:
+            return f"this is an air gap, and no node has the {self._noun}"
+        if request.is_digest:
+            return "this is an air gap, so every pod may have the image"
+        if self.lacks_platform:
+            return f"this is an air gap, and no node has the tag for {own_platform()}"
+        return f"this is an air gap, so the newest build for {own_platform()} wins"
+
+    # -- in an outage --
+
+    def predict_outage(self) -> OutagePrediction:
+        """Return for which pods the cluster would resolve the name if the registry were down. May wait for peers."""
+        request = self._describe_request()
+        if self.digest is None or not self._predict_action(request, is_down=True).is_resolution_by_cluster:
+            return OutagePrediction("nobody", f"no pod could pull it, since {self._describe_obstacle(request)}")
+
+        if not self.rule.needs_grant(self.name):
+            option = "--shared-registry" if self.rule.grants.is_shared(self.name) else "--immutable-tags"
+            return OutagePrediction("everybody", f"every pod could pull it, since {option} covers it")
+        return self._predict_by_grants(replace(self.name, reference=self.digest))
+
+    def _predict_by_grants(self, image: Key) -> OutagePrediction:
+        grants = self.rule.grants
+        if grants.find(image, [EVERYBODY]):
+            return OutagePrediction("everybody", "every pod could pull it, since it has a grant for everybody")
+
+        pool = f"the node pool {grants.pool}" if grants.pool else "this node's pool"
+        if grants.find(image, [NODE]):
+            text = f"every pod of {pool} could pull it, and other pods need a grant for their own pool or pull secret"
+            return OutagePrediction("pool", text, _EARN_GRANT)
+
+        missing_grant = f"no node has confirmed a grant for everybody or for {pool}"
+        if grants.pool is None:
+            missing_grant = "no node has confirmed a grant for everybody, and this node's pool is not known yet"
+        if not self.rule.checks_with_secret:
+            text = f"no pod could pull it, since --check-with-secret is off, and {missing_grant}"
+            return OutagePrediction("nobody", text, _EARN_GRANT)
+
+        # A peer confirms the grant of a secret only to a node that knows this secret.
+        text = f"only a pod whose pull secret has a grant could pull it, since {missing_grant}"
+        if grants.own_grantees(image):
+            known = "This node has a grant for some pull secret."
+        else:
+            known = "Without the secret, Rykte can't tell whether a peer has a grant for it."
+        return OutagePrediction("secret", text, f"{known} {_EARN_GRANT}")
+
+    def _describe_obstacle(self, request: TagRequest) -> str:
+        """Say why the cluster does not resolve the name in an outage."""
+        with_one_protocol = replace(request, has_other_protocol=False)
+        if request.has_holder and self._predict_action(with_one_protocol, is_down=True).is_resolution_by_cluster:
+            return "the cluster does not resolve this tag while its mirrors have different protocol versions"
+        return f"no node can resolve the {self._noun}"
+
+    # -- the imagined request --
+
+    @property
+    def _noun(self) -> str:
+        return "digest" if isinstance(self.name.reference, Digest) else "tag"
+
+    def _describe_request(self) -> TagRequest:
+        return self.rule.describe_request(self.name, Entry.PLAIN, begins_pull=True, has_holder=self.digest is not None)
+
+    def _predict_action(self, at_plain_entry: TagRequest, *, is_down: bool) -> TagAction:
+        """Follow a request through both entries, as if the registry gave it no digest."""
+        at_last_entry = replace(at_plain_entry, entry=Entry.LAST)
+        action = decide_on_arrival(at_plain_entry)
+        if action is TagAction.DECLINE:
+            action = decide_on_arrival(at_last_entry)
+        if action is not TagAction.CHECK:
+            return action
+
+        now = self.rule.clock()
+        assumed_report = CheckReport(CheckResult.FAILS if is_down else CheckResult.UNKNOWN)
+        attempt_at = self.rule.registries.health_of(self.name).stale_attempts.oldest_at(
+            self.name, secret_id=None, now=now
+        )
+        facts = CheckFacts(assumed_report, has_outage=is_down, earlier_attempt_age_s=now - attempt_at)
+        return decide_after_check(at_last_entry, facts)

@@ -4,14 +4,15 @@ The operator promises that such a tag never moves. So the mirror (Rykte on this 
 digest that some node of the cluster has, and containerd never asks the registry.
 
 The node has `OLD_IMAGE` under `TAG` (`nginx:main`), which a test pulls by default. `pull_with_registry_error` gets its
-error only if the mirror leaves the tag to the registry. `rule.predict` tells an operator what the next pull would do.
+error only if the mirror leaves the tag to the registry. `PullPredictor` tells an operator what the next pull would do.
 An *air gap* is a cluster that has no registry at all.
 """
 
 import pytest
 
 from app.oci.entry import Entry
-from app.oci.key import parse_image_name
+from app.oci.key import Digest, parse_image_name
+from app.upstream.prediction import PullPredictor
 from tests.app.upstream.check_results import GOT_404
 from tests.app.upstream.resolving_node import (
     ALL_TAGS,
@@ -37,7 +38,8 @@ def test_the_cluster_resolves_a_matching_immutable_tag_without_the_registry(
 ) -> None:
     node = make_node(immutable=pattern)
 
-    prediction = node.rule.predict(TAG, has_holder=True)
+    predictor = PullPredictor(node.rule, TAG, Digest.of(b"image"), lacks_platform=False)
+    prediction = predictor.predict_resolver(is_down=False)
     assert prediction.cluster_resolves is (outcome is TagOutcome.RESOLVED_AS_IMMUTABLE)
     assert node.request_tag(entry=Entry.PLAIN) is outcome  # containerd's first request
     assert node.upstream.checked == []  # the mirror has not asked the registry either
@@ -113,4 +115,5 @@ def test_the_cluster_resolves_a_localhost_tag_only_in_an_air_gap(
     node.upstream.begin_outage(found_by_pull_of=tag)
 
     assert node.pull_with_registry_error(tag) is outcome
-    assert node.rule.predict(tag, has_holder=True).cluster_resolves is is_air_gap
+    predictor = PullPredictor(node.rule, tag, Digest.of(b"image"), lacks_platform=False)
+    assert predictor.predict_resolver(is_down=False).cluster_resolves is is_air_gap

@@ -12,6 +12,8 @@ a *check*, a request of its own, which gets `node.upstream.result`. `test_rule_s
 import pytest
 
 from app.oci.entry import Entry
+from app.oci.key import Digest
+from app.upstream.prediction import PullPredictor
 from app.upstream.result import CheckResult
 from lab.fakes.upstream import NO_TAG
 from tests.app.upstream.check_results import (
@@ -53,7 +55,8 @@ def test_the_cluster_resolves_every_second_failing_attempt_of_a_stale_tag(
     node.upstream.result = result
 
     for outcome in outcomes:
-        prediction = node.rule.predict(TAG, has_holder=True)  # what an operator is told about the next pull
+        predictor = PullPredictor(node.rule, TAG, Digest.of(b"image"), lacks_platform=False)
+        prediction = predictor.predict_resolver(is_down=False)  # what an operator is told about the next pull
         assert prediction.cluster_resolves is (outcome is TagOutcome.RESOLVED_AS_STALE)
         assert node.pull_with_registry_error() is outcome
         node.wait_until_kubelet_retries()

@@ -6,6 +6,7 @@
 import { clusterResource } from "./api.js";
 import { capitalize, formatBytes, formatCount, formatNames, shortenDigest } from "./format.js";
 import { sumOf } from "./lists.js";
+import { referenceNounOf } from "./pull_model.js";
 import { partName } from "./pull_widgets.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
 import {
@@ -56,11 +57,14 @@ function explainedSourceFacts({ parts, from_peers, from_registry, is_air_gap }) 
 }
 
 /** A node may keep quiet about an image that it has, for example because of `--registry-filter`. `hidden` says why. */
-function describeExplanation({ summary, resolver, resolver_text, hidden: whyHoldersAreHidden }) {
+function describeExplanation({ image, summary, resolver, resolver_text, manifests_from, outage, hidden }) {
   const sentences = [];
   if (summary) sentences.push(summary);
-  if (resolver) sentences.push(`The ${resolver} resolves the tag: ${resolver_text}.`);
-  if (whyHoldersAreHidden) sentences.push(whyHoldersAreHidden);
+  if (resolver) sentences.push(`The ${resolver} resolves the ${referenceNounOf(image)}: ${resolver_text}.`);
+  if (manifests_from === "registry") sentences.push("The registry sends the manifests, to approve the pull.");
+  if (outage) sentences.push(`In an outage, ${outage.text}.`);
+  if (outage?.advice) sentences.push(outage.advice);
+  if (hidden) sentences.push(hidden);
   return sentences;
 }
 
