@@ -74,8 +74,7 @@ def holder_has_just_failed(trial: Trial) -> Outcome:
     holder = trial.holders[0]
     trial.break_holder(holder, "status", 500, method="HEAD", path="/")
     # The puller's mirror asks the holder and gets the 500. It responds with 404, as always when no peer can help.
-    response = trial.puller.rykte.registry("HEAD", f"faults/x/manifests/{trial.image.digest}")
-    assert response.status == 404
+    assert trial.puller.rykte.status_of(f"{trial.repository}/manifests/{trial.image.digest}") == 404
 
     trial.repair_holder(holder)
     return trial.pull()

@@ -20,7 +20,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from lab.nodes.cri import Call, Outcome
-from lab.nodes.holders import wait_until_known
+from lab.nodes.holders import wait_until_granted, wait_until_known
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.interception import Fault
 from lab.nodes.lab import Lab
@@ -52,8 +52,8 @@ class Trial:
     ) -> None:
         self.lab = lab
         self.image = Image.of(row_name, *layer_sizes)
-        self._repository = f"faults/{row_name}"
-        self.reference = f"{self._repository}:v1"
+        self.repository = f"faults/{row_name}"
+        self.reference = f"{self.repository}:v1"
         self.holders = [lab.nodes[name] for name in HOLDERS[:holder_count]]
         self.puller = lab.nodes[PULLER]
         self._interceptions = {holder: lab.interception(holder) for holder in self.holders}
@@ -75,9 +75,10 @@ class Trial:
             self._slow_down_registry(registry_megabit_per_s)
         self.lab.start_mirrors(*HOLDERS)
 
-        self.lab.upstream.push(self.image, self._repository, "v1")
+        self.lab.upstream.push(self.image, self.repository, "v1")
         for holder in self.holders:
             holder.pull(self.reference)
+            wait_until_granted(self.image.digest, holder=holder)  # for the rows without a registry
         for interception in self._interceptions.values():
             interception.start()
 
@@ -115,7 +116,7 @@ class Trial:
         The mirrors resolve a tag among themselves only when they are sure that the registry is down, which takes 10 s.
         """
         self.lab.upstream.process.stop()
-        self.reference = f"{self._repository}@{self.image.digest}"
+        self.reference = f"{self.repository}@{self.image.digest}"
 
     def break_first_asked_holder(self, kind: str, value: float = 0, *, method: str = "GET", path: str = "") -> None:
         """Break the responses of the holder that first gets a request for `path` (default: the layer)."""

@@ -7,6 +7,9 @@ A test that pulls too early gets the image from the registry, and not from the h
     wait_until_served("team/app:v1", *image.digests, holder=first, at=second)
     second.pull("team/app:v1")
 
+If the registry is then going to fail, the image also needs a *grant*, which says who may have it. A pull earns that
+just after its end, so call `wait_until_granted` first.
+
 In each function, `at` is the node whose mirror is asked, or several nodes.
 """
 
@@ -63,6 +66,16 @@ def wait_until_served(
             timeout_s=_CONFIRMATION_TIMEOUT_S,
         )
         wait_until_known(*digests, holder=holder, at=node)
+
+
+def wait_until_granted(digest: str, *, holder: Node | Iterable[Node]) -> None:
+    """Wait until the holder, or one of several, has a grant for the image. Its mirror announces that at once."""
+    holders = _as_list(holder)
+    wait_until(
+        f"one of these nodes has a grant for {digest}",
+        lambda: {node.name: node.grant_count(digest) for node in holders},
+        satisfies=lambda counts: any(counts.values()),
+    )
 
 
 def _as_list(nodes: Node | Iterable[Node]) -> list[Node]:

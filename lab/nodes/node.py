@@ -9,6 +9,7 @@ from pathlib import Path
 
 from app.content.containerd.api import ContainerdApi
 from app.content.values import NotFound, StoreUnavailable
+from app.oci.key import Digest
 from lab.nodes.containerd import Containerd
 from lab.nodes.cri import Call, Outcome
 from lab.nodes.image import Image
@@ -102,6 +103,12 @@ class Node:
     def has_whole(self, image: Image) -> bool:
         """Return whether the content store has the whole image with the right bytes."""
         return all(map(self.has_intact, image.digests))
+
+    def grant_count(self, digest: str) -> int:
+        """Return how many grants the mirror has saved in containerd for the image with this digest."""
+        with closing(ContainerdApi(self.containerd.socket, "k8s.io")) as api, suppress(NotFound, StoreUnavailable):
+            return len(api.content(Digest.parse(digest)).grants)
+        return 0
 
     def points_to(self, reference: str) -> str:
         """Return the digest to which `repository:tag` points in the node's containerd."""

@@ -180,7 +180,7 @@ def cause_a_successful_search(node: Node) -> None:
     node.containerd.ctr("content", "remove", layer)
 
     def request_layer_and_count_finds() -> float:
-        node.rykte.registry("HEAD", f"team/app/blobs/{layer}")
+        node.rykte.status_of(f"team/app/blobs/{layer}")
         return node.rykte.read_metric("rykte_resolve_duration_seconds_count", outcome="hit")
 
     wait_until(f"{node.name} has found a holder", request_layer_and_count_finds)

@@ -85,7 +85,7 @@ def test_the_doctor_reports_a_lost_image_and_its_fix_makes_it_servable(shared_la
     assert runner.has_intact(base_digest)
     wait_until_equal(
         "the newcomer's status for the base layer",
-        lambda: newcomer.rykte.registry("HEAD", f"shop/web/blobs/{base_digest}").status,
+        lambda: newcomer.rykte.status_of(f"shop/web/blobs/{base_digest}"),
         200,
     )
     newcomer.pull(_WEB)

@@ -4,8 +4,9 @@ Each containerd asks its node's *mirror* (Rykte) before the registry. The mirror
 another node, if one has it. Such a node is a *holder* of the image. Otherwise the mirror responds 404, and
 containerd goes on to the registry.
 
-To show that the holders deliver, a test stops the registry before its pull. Most such pulls are by digest: a
-holder's tag may be outdated, so the mirror uses it only after the registry has failed for 10 s.
+To show that the holders deliver, a test stops the registry before its pull. The image then needs a *grant*, which the
+holder has earned by its own pull. Most such pulls are by digest: a holder's tag may be outdated, so the mirror uses it
+only after the registry has failed for 10 s.
 
 The tests share one lab, so each has an image of its own. `Image.of` takes a seed and the size of each layer in
 bytes. `lab.upstream` is the registry, and `node.rykte` a node's mirror.
@@ -20,7 +21,7 @@ import pytest
 from lab.built_image import PYTHON_VERSION
 from lab.nodes.command import run
 from lab.nodes.containerd import Release
-from lab.nodes.holders import wait_until_forgotten, wait_until_known, wait_until_served
+from lab.nodes.holders import wait_until_forgotten, wait_until_granted, wait_until_known, wait_until_served
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
@@ -46,6 +47,7 @@ def lab(shared_lab: Lab) -> Lab:
 def pull_and_announce(lab: Lab, holder: Node, tag: str, image: Image) -> None:
     """Let the holder pull `repository:tag`, and wait until it would serve the image to all other nodes."""
     holder.pull(tag)
+    wait_until_granted(image.digest, holder=holder)
     wait_until_served(tag, *image.digests, holder=holder, at=lab.nodes_except(holder))
 
 
@@ -90,7 +92,7 @@ def test_a_removed_image_is_no_longer_served_or_announced(lab: Lab):
 
     def status_of(reference: str) -> int:
         kind = "manifests" if reference in ("v1", image.digest) else "blobs"
-        return node.rykte.registry("HEAD", f"team/removed/{kind}/{reference}").status
+        return node.rykte.status_of(f"team/removed/{kind}/{reference}")
 
     lab.upstream.push(image, "team/removed", "v1")
     node.pull("team/removed:v1")
@@ -203,6 +205,8 @@ def test_a_mirror_serves_old_and_new_images_after_containerd_restarts(lab: Lab):
     node.containerd.process.kill()
     lab.start_containerds(node.name)
     node.pull("team/restart:new")
+    for image in old, new:
+        wait_until_granted(image.digest, holder=node)
 
     lab.upstream.process.stop()
     wait_until_served("team/restart:old", *old.digests, holder=node, at=lab.nodes_except(node))

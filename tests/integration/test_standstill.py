@@ -190,7 +190,7 @@ def pull_uncached_layer(lab: Lab, node: Node, tag: str) -> tuple[Path, str, byte
     # The mirror reads a layer once to verify it. Don't wait for that by GET: the kernel can keep the pages that
     # sendfile has used, even after the connection has ended.
     wait_until_equal(
-        "the status for the layer", lambda: node.rykte.registry("HEAD", url_path).status, 200, timeout_s=20
+        "the status for the layer", lambda: node.rykte.status_of(url_path), 200, timeout_s=20
     )
     evict_from_page_cache(file)
     return file, url_path, content
@@ -217,7 +217,7 @@ def test_the_mirror_responds_while_a_thread_waits_for_a_slow_disk(lab: Lab):
             download = pool.submit(node.rykte.registry, "GET", url_path)
             wait_until("the worker waits for the disk", lambda: threads_waiting_for_disk(worker), timeout_s=20)
 
-            assert node.rykte.registry("HEAD", url_path).status == 200
+            assert node.rykte.status_of(url_path) == 200
             assert not download.done()
         assert download.result().body == content
     assert worker_pid(node) == worker

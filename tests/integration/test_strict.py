@@ -175,7 +175,7 @@ def test_during_its_pull_a_public_manifest_is_served_only_under_its_repository(
     shared_lab.upstream.push(image, PUBLIC, "pulled")
 
     def manifest_status(repository: str) -> int:
-        return node.rykte.registry("HEAD", f"{repository}/manifests/{image.digest}").status
+        return node.rykte.status_of(f"{repository}/manifests/{image.digest}")
 
     # A slow registry keeps the pull running while the test asks the mirror.
     shared_lab.upstream.namespace.slow_down(megabit_per_s=1)  # needs 67 s for the layer
