@@ -133,7 +133,7 @@ class PullPredictor:
         # A peer confirms the grant of a secret only to a node that knows this secret.
         text = f"only a pod whose pull secret has a grant could pull it, since {missing_grant}"
         if grants.own_grantees(image):
-            known = "This node has a grant for some pull secret."
+            known = "Some pull secret has a grant."
         else:
             known = "Without the secret, Rykte can't tell whether a peer has a grant for it."
         return OutagePrediction("secret", text, f"{known} {_EARN_GRANT}")
