@@ -41,6 +41,7 @@ from app.herd.messages import (
 )
 from app.oci.key import Digest
 from app.peers.messages import BadMessage, parse_message
+from app.upstream.claims import ClaimQuery, ClaimReply
 from lab.fakes.admin import fake_mirror, fake_pull, held_image
 from lab.images import build_image
 from tests.gossip.wire.encryption import SECRETS
@@ -81,7 +82,7 @@ PEER_MESSAGES = (
         holder="n4",
         total=10,
         long_poll_ms=2000,
-        registry="docker.io",
+        repository="docker.io/library/redis",
     ),
     Report(_LAYER, node="n1", offset=5, total=10, upstream=True, received=2, complete=False, ended=False),
     ReplaceRoot(_LAYER, node="n1", lost="n2"),
@@ -97,6 +98,9 @@ PEER_MESSAGES = (
     # A registry's speed, and the aggregator's reply
     RateReport("n1", "docker.io", sample=1, received=10_000_000, sample_ms=1000, known=RegistryRate(alone=5, shared=9)),
     RegistryRate(alone=5, shared=9, nodes=2, pause_ms=500),
+    # The question for a grant, and the holder's reply
+    ClaimQuery(macs=("a" * 64,)),
+    ClaimReply(macs=("a" * 64,)),
     # The request for a report of the next section
     ReportRequest(known="a" * 64, max_finished=5),
 )
@@ -109,6 +113,8 @@ _AnyPeerMessage = (
     | RootQueryReply
     | RateReport
     | RegistryRate
+    | ClaimQuery
+    | ClaimReply
     | ReportRequest
 )
 

@@ -1,8 +1,8 @@
 """Any JSON message from another node is refused, or its receiver can use it.
 
-Nodes send each other small messages about shared downloads and the speed of registries. `PEER_MESSAGES` has a valid
-example of each. The assertions are in `fuzz_peer_message`: it decodes the bytes, and accepts a `BadMessage`. A decoded
-message must survive another encoding, and the code that receives it must not raise an exception.
+Nodes send each other small messages about shared downloads, grants and the speed of registries. `PEER_MESSAGES` has a
+valid example of each. The assertions are in `fuzz_peer_message`: it decodes the bytes, and accepts a `BadMessage`. A
+decoded message must survive another encoding, and the code that receives it must not raise an exception.
 """
 
 import json

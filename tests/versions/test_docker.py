@@ -73,6 +73,7 @@ def hosts(shared_lab: Lab) -> Iterator[HostPair]:
             host.node.rykte.options = (
                 "--containerd-namespace=moby",
                 f"--docker-socket={host.docker.socket}",
+                "--immutable-tags=@",  # Docker notices no outage, so its digests need this
                 f"--stale-tags=/{STALE_REPOSITORY}",
             )
         shared_lab.start_upstream()
@@ -148,6 +149,15 @@ def test_in_an_outage_a_repeated_pull_gets_a_stale_tag_from_the_peer(hosts: Host
         wait_until("one of Docker's pulls succeeds", partial(pull, hosts.puller, STALE_REPOSITORY), timeout_s=20)
     finally:
         hosts.lab.start_upstream()
+
+    assert hosts.puller.node.has_whole(image)
+
+
+def test_in_an_outage_a_digest_comes_from_the_peer(hosts: HostPair) -> None:
+    image = hosts.share_new_image("pinned", mebibytes=1)
+
+    with hosts.lab.without_upstream():
+        hosts.puller.docker.run("pull", f"{REGISTRY}/pinned@{image.digest}")
 
     assert hosts.puller.node.has_whole(image)
 

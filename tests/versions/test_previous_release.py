@@ -6,7 +6,7 @@ groups that share one gossip, but no images. No pull may suffer from that, and e
 the other has left on a node.
 
 The previous mirror runs from its source in git's history, with today's dependencies. Set `RYKTE_TEST_PREVIOUS` to test
-against another commit. The lab's images are public, so each pull earns a *grant*, the right to get it in an outage.
+against another commit. The lab's images are public, so they get a *grant*, the right to pull them in an outage.
 """
 
 import os
@@ -207,6 +207,16 @@ def test_the_doctor_reports_the_other_protocol_and_no_other_fault_of_peers(clust
 # -- in an outage --
 
 
+def wait_for_grant(reference: str, *, at: Node) -> None:
+    """Wait until one of today's mirrors has found out that the image is public, and this node knows that."""
+    wait_until_equal(
+        f"who could pull {reference} on {at.name} in an outage",
+        lambda: at.rykte.api(f"explain?image={REGISTRY}/{reference}")["outage"]["pods"],
+        "everybody",
+        timeout_s=30,
+    )
+
+
 def test_in_a_mixed_cluster_a_digest_starts_and_a_moved_tag_gives_no_old_image(cluster: Cluster) -> None:
     """Only a node of the previous release has the tag's new image, and today's mirrors can't see that."""
     lab = cluster.lab
@@ -214,6 +224,7 @@ def test_in_a_mixed_cluster_a_digest_starts_and_a_moved_tag_gives_no_old_image(c
     outdated = push_image(lab, "moved", "outdated")
     holder.pull("moved:main")
     wait_until_served("moved:main", holder=holder, at=puller)
+    wait_for_grant(f"moved@{outdated.digest}", at=puller)
     push_image(lab, "moved", "latest")
     old.pull("moved:main")
 
@@ -262,6 +273,8 @@ def test_the_labels_of_one_release_decide_an_outage_of_the_other(cluster: Cluste
     cluster.start(**{second: 3})
     for node in holder, other_holder:
         wait_until_served(reference, holder=node, at=puller)
+    if second == "today":  # the previous release has left no grants
+        wait_for_grant(reference, at=puller)
     with lab.registry_refusing_connections():
         puller.pull(reference)
 
