@@ -11,7 +11,7 @@ files in this order:
 
 1. `config.py` declares the options, and runs the next three steps. To add an option, add a field there.
 2. `option.py` takes each option's text from its flag, its variable or its default, and has it parsed. The parsers are
-   in `values.py`, and other commands use them too.
+   in `values.py`, and other commands use them too. `patterns.py` finds the mistakes in a valid regular expression.
 3. `defaults.py` fills in what depends on this machine or on other options, such as the address to advertise.
    `addresses.py` asks the kernel for that address.
 4. `conflicts.py` finds values that are valid alone but not together, such as two listeners on one port.

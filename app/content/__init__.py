@@ -10,6 +10,7 @@ bring any image to the node, the inventory also limits the memory and the time t
 the blob into the `Inventory`. That notifies the watcher, which advertises the blob to the peers. At the end of the
 pull, an event brings the image's name. The inventory reads the manifests, and so learns which blobs belong to that
 name. When a peer then requests the layer, `app/local` calls `stat` and `open`, which go straight to containerd's file.
+The node serves the layer only in the repositories that it has it from (`Inventory.repositories`).
 
 Read the files in this order:
 

@@ -25,7 +25,7 @@ Read the files in this order:
 | --- | --- |
 | member, peer | A member is a node in the gossip. A peer is another member that runs a compatible mirror |
 | Serf agent | An optional process that gossips for a mirror. It can go on running when the mirror has stopped |
-| key | Stands for a digest or a tag. A filter stores its *fingerprint*, a hash of 64 bits |
+| key | Stands for a repository's digest or tag, or a claim. A filter stores its *fingerprint*, a hash of 64 bits |
 | holder, candidate | A holder has a key. We know only *candidates*, whose filters match it, and take them for holders |
 | withdraw, revoke | A withdrawn key is removed by a rebuild of the filter. A revoked key gets a tombstone before that |
 | origin | The node that owns a filter, as 8 bytes |

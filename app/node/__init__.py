@@ -18,7 +18,7 @@ Read the files in this order:
 | engine | The implementation of the gossip: our own, or a Serf agent on the same machine |
 | bootstrap | Finding the first members to gossip with, for example by DNS or by a Kubernetes Lease |
 | key | The name of some content: a registry, a repository, and a digest or a tag. The *key file* has secrets instead |
-| fingerprint | A 64-bit number that stands for a digest or a tag |
+| fingerprint | A 64-bit number that stands for a key |
 | filter, directory | A node *advertises* its fingerprints in a Bloom filter. The directory holds all nodes' filters |
 | admission | The operator's rules for what may be shared. Of a *strict* registry, only layers may |
 | herd | The nodes that pull the same new image at once, and share one download from the registry |

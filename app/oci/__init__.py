@@ -14,7 +14,7 @@ platforms of an index, and `entry.py` tells apart the places at which containerd
 | reference | A tag (`7`), which can move to other content, or a digest (`sha256:…`), which is the content's hash |
 | key | A registry, a repository and a reference together |
 | manifest | The list of an image's config and layers. An *index* lists a manifest for each platform |
-| fingerprint | A 64-bit number that stands for a digest or a tag in the Bloom filters that the nodes exchange |
+| fingerprint | A 64-bit number that stands for a whole name in the Bloom filters that the nodes exchange |
 | advertise | To tell the other nodes, by such a filter, that this node has some content |
 | source label | containerd's note on a blob of where it was pulled from. It names the registry without its port |
 """

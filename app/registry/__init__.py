@@ -5,8 +5,9 @@ fails. That file normally lists the mirror twice, with different path prefixes:
 
     the mirror (/v2/…) ──► the registry ──► the mirror (/last/v2/…) ──► the registry again
 
-So the mirror need not have everything: after an error, containerd asks the registry. The hard part is to fail in the
-right way, so that containerd really moves on, and the pod reads the true error if the registry fails too.
+So the mirror need not have everything: after an error, containerd asks the registry. That is also how the registry gets
+to approve each pull, since we decline its name and its manifests. The hard part is to fail in the right way, so that
+containerd really moves on, and the pod reads the true error if the registry fails too.
 
 A request passes these WSGI layers until one responds:
 
@@ -39,5 +40,5 @@ Terms:
 - A *hint* is a text for the pod's events. containerd gets it in place of a 404 when we decline.
 - A *check* finds out whether a registry works: we let containerd repeat a request there (app/upstream).
 - A *cause* is the error with which a pull has failed at the registry, as a check has found it.
-- A *ticket* connects the requests that containerd sends while it waits for one name to be resolved.
+- A *ticket* connects the requests that containerd sends while it waits for one response, or logs in for it.
 """

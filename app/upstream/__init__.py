@@ -1,8 +1,8 @@
-"""Decides who resolves a tag to a digest: its registry, or the cluster when that registry is down.
+"""Decides who resolves an image's name: its registry, or the cluster when that is down, and then for which pods.
 
-The registry should resolve each tag, since only it knows whether the tag has moved, and whether the pod's pull secret
-is valid. If the cluster steps in too readily, a pod gets an old image, or a private one that it may not have. If it
-never does, no pod starts during an outage. And containerd does not tell a mirror what the registry has responded.
+The registry should resolve each name, since only it knows whether a tag has moved, and whether the pod's pull secret is
+valid. If the cluster steps in too readily, a pod gets an old image, or a private one that it may not have. If it never
+does, no pod starts during an outage. And containerd does not tell a mirror what the registry has responded.
 
 containerd asks the hosts of its hosts.toml in order, and moves on only after an error. So we list the mirror twice:
 
@@ -14,7 +14,8 @@ Suppose that a pod needs `shop/web:2.0`, which a peer has, while the registry re
 2. The request arrives at LAST, which shows that something went wrong, but not what. The mirror keeps it waiting, and
    has containerd ask the registry again, in a way that shows the error to the mirror. That is a check.
 3. It repeats the check until the failures have lasted for `MIN_OUTAGE_S`. That is an outage.
-4. The cluster resolves the tag, to the digest that the registry has most recently given to any node.
+4. The cluster chooses the digest that the registry has most recently given to any node.
+5. It responds with that digest only if the pod has a grant for it. Otherwise the pod gets the registry's error.
 
 Terms:
 
@@ -27,9 +28,10 @@ Terms:
   the login*, the registry fails requests that have a pull secret, and still responds 401 to the others.
 - *unresolved pull*: a pull that has got no digest from the registry, or none in time.
 - *attempt*: one of the kubelet's tries to pull an image. It retries after 10 s at first, and after 5 minutes at most.
-- *immutable tag*: one that matches `--immutable-tags`. The cluster resolves it without asking the registry.
+- *immutable tag*: one that matches `--immutable-tags`. The cluster resolves it for every pod, without the registry.
 - *stale tag*: one that matches `--stale-tags`, and so may get an old image even after errors that are no outage.
 - *confirmation*: the moment when the registry resolved a tag to a certain digest.
+- *grant*: a holder's note that the registry has given an image to everybody, to a pool of nodes, or to one secret.
 
 Read in this order:
 
@@ -38,8 +40,10 @@ Read in this order:
 3. `health.py`: what begins and ends an outage. `registries.py` starts and repeats the checks, and `watch.py` notices
    the unresolved pulls that never come back to the mirror.
 4. `check.py`: how containerd makes a check. `error_texts.py` reads its error.
+5. `grants.py`: who may have an image. `logins.py` and `public_images.py` earn grants, and `claims.py` finds a peer's.
 
-`stale.py` and `resolutions.py` remember earlier attempts, and `confirmations.py` dates each tag's digest. Two files
-decide no tag: `lazy_caches.py` lets a cache see a manifest's request, and `used.py` lists the registries that need a
-hosts.toml. "Pure" marks a module without I/O, and "Case:" names a test that shows why a rule exists.
+`stale.py` and `resolutions.py` remember earlier attempts, and `confirmations.py` dates each tag's digest.
+`approvals.py` leaves the manifests to a working registry, and `lazy_caches.py` lets a cache see a request for the
+others. `used.py` lists the registries that need a hosts.toml, and `prediction.py` puts the rules into words for
+`rykte explain`. "Pure" marks a module without I/O, and "Case:" names a test that shows why a rule exists.
 """

@@ -103,7 +103,12 @@ SIMULATED_ROWS = {
     "The registry hangs, with an older containerd": ["hangs for 5 min or more", "hangs for 5 min or more", "starts"]
 }
 #: The table's other words for an outcome. All tags have moved, so a pod that "starts" always has the old image.
-SYNONYMS = {"refused": "fails", "refused (conditions)": "fails", "old image": "starts"}
+SYNONYMS = {
+    "refused": "fails",
+    "refused (conditions)": "fails",
+    "only with a pool's grant": "fails",  # the holder pulls with a secret, which earns none
+    "old image": "starts",
+}
 
 
 # --- The table in the docs
