@@ -19,6 +19,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from math import inf
 
 from app.content.manifest_cache import ManifestCache, ReadBytes
 from app.content.values import ContentInfo, Descriptor, Repository
@@ -48,6 +49,8 @@ class ImageTree:
     names: dict[str, Key] = field(default_factory=dict)
     #: How many of the names each repository has.
     repositories: Counter[Repository] = field(default_factory=Counter)
+    #: The earliest Unix time at which a name was stored. A part that has come after that is *late*.
+    first_named_at: float = inf
 
     state: TreeState = TreeState.NOT_WALKED
     #: Why the tree is invalid, too large or evicted, for the operator. Otherwise "".
@@ -106,11 +109,24 @@ class ImageTrees:
         tree.repositories[repository] += 1
         return tree
 
+    def record_name_time(self, tree: ImageTree, stored_at: float) -> None:
+        """Record that a name of the tree was stored, for the first time or anew. 0 means that the time is unknown."""
+        tree.first_named_at = min(tree.first_named_at, stored_at or inf)
+        self._rename_late_parts(tree)
+
+    def _rename_late_parts(self, tree: ImageTree) -> None:
+        # Only some of a repository's names count for a late part (`Inventory.repositories`), so each one can matter.
+        for digest in tree.parts:
+            content = self._contents.get(digest)
+            if content is not None and (content.committed_at or 0) > tree.first_named_at:
+                self.renamed_blobs.add(digest)
+
     def remove_name(self, name: str, target: Digest) -> None:
         """Remove an image name from the tree of its target. The tree goes with its last name."""
         tree = self.by_target[target]
         key = tree.names.pop(name)
         self.renamed_blobs.add(target)
+        self._rename_late_parts(tree)
 
         repository = (key.registry, key.repository)
         tree.repositories[repository] -= 1

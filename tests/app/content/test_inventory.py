@@ -282,6 +282,7 @@ def test_layers_join_the_image_when_their_manifest_arrives(store: MinimalStore) 
     store.put_blobs(INDEX.top, *IMAGE.blobs.values())
     store.put_name(NAME, INDEX.target)
     assert ARM_IMAGE.digest in _missing_digests(store)
+    store.put_blobs(*ARM_IMAGE.layers)
     assert not store.inventory.repositories(ARM_IMAGE.layers[0].digest)
 
     assert store.put_blobs(ARM_IMAGE.manifest) == [BlobAdded(ARM_IMAGE.digest)]
@@ -431,7 +432,7 @@ def test_a_name_deleted_during_the_read_stays_deleted(store_with_unread_name: Mi
 
 def test_a_manifest_that_arrives_just_after_its_read_is_read_again(store: MinimalStore) -> None:
     """The inventory reads the manifests of an index in turn. The amd64 one arrives while the arm64 one is read."""
-    store.put_blobs(INDEX.top, ARM_IMAGE.manifest)
+    store.put_blobs(INDEX.top, ARM_IMAGE.manifest, *IMAGE.layers)
     unannounced_files: list[Digest] = []
 
     def read_while_manifest_arrives(digest: Digest) -> bytes | None:

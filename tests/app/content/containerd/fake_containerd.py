@@ -1,7 +1,9 @@
 """A fake of containerd's API and of its directory of blobs."""
 
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 from gevent.queue import Queue
@@ -119,6 +121,13 @@ class FakeContainerd:
             self._write_late_records()
             raise NotFound(str(digest))
         return self.records[digest]
+
+    def save_grant(self, manifest: Digest, grant: str) -> None:
+        record = self.content(manifest)
+        self.records[manifest] = replace(record, grants=record.grants | {grant})
+
+    def adopt(self, digest: Digest, size: int) -> None:
+        self.records[digest] = ContentInfo(size, committed_at=time.time())
 
     def read(self, digest: Digest, count: int, offset: int) -> bytes:
         if digest not in self.records or not self.file_of(digest).exists():

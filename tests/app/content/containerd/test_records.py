@@ -55,6 +55,31 @@ def test_only_the_key_of_a_name_annotation_marks_an_import(key: str, is_imported
     assert image.is_imported is is_imported
 
 
+@pytest.mark.parametrize(
+    ("label", "updated_at", "is_new_from_cri"),
+    [
+        pytest.param("io.cri-containerd.image", 10, True, id="created by CRI"),
+        pytest.param("io.cri-containerd.image", 11, False, id="labelled by CRI afterwards"),
+        pytest.param("other", 10, False, id="created by another client"),
+    ],
+)
+def test_an_image_is_new_from_cri_only_if_it_was_created_with_its_label(
+    label: str, updated_at: int, is_new_from_cri: bool
+) -> None:
+    message = pb.Image(
+        name="r.test/x:1",
+        target=pb.Descriptor(digest=str(DIGEST)),
+        labels=_label_messages({label: "managed"}),
+        created_at={"seconds": 10},
+        updated_at={"seconds": updated_at},
+    )
+
+    image = to_image(message)
+
+    assert image is not None
+    assert image.is_new_from_cri is is_new_from_cri
+
+
 def test_only_a_bare_digest_is_an_image_id_of_cri() -> None:
     assert is_image_id(str(DIGEST))
     assert not is_image_id(f"r.test/x@{DIGEST}")
@@ -74,6 +99,12 @@ def test_the_labels_of_a_blob_name_the_repositories_that_it_was_pulled_from() ->
 
     assert content.size == 7
     assert content.sources == {("r.test", "a/b"), ("r.test", "c"), ("s.test", "d"), ("[fd00::1]", "e")}
+
+
+def test_only_the_labels_of_grants_are_grants() -> None:
+    labels = {"rykte.grant.first": "1", "rykte.grant.a.b": "1", "rykte.confirmed.0": "1", "other": "rykte.grant.x"}
+
+    assert to_content(pb.Info(labels=_label_messages(labels))).grants == {"first", "a.b"}
 
 
 def test_the_mirrors_links_are_told_apart_from_those_of_containerd() -> None:

@@ -13,6 +13,7 @@ The tests with a real containerd are in tests/integration/test_containerd_store.
 The tests also cover the store's parts `listing.py`, `new_blobs.py`, `root.py` and `root_watcher.py`.
 """
 
+import os
 import re
 import shutil
 import time
@@ -29,7 +30,7 @@ from app.content.containerd.api import ContainerdApi
 from app.content.containerd.listing import MAX_LOOSE_BLOBS
 from app.content.containerd.store import ContainerdStore
 from app.content.values import ContentInfo, Image, NotFound, StoreUnavailable
-from app.oci.key import Digest
+from app.oci.key import Digest, parse_image_name
 from app.telemetry.metrics import Metrics
 from lab.images import TestImage, build_image, build_index, write_blob
 from lab.waiting import strict_wait_until, strict_wait_until_equal
@@ -471,6 +472,94 @@ def test_a_file_from_before_the_start_does_not_count_as_verified(node: Node) -> 
     node.wait_until_lookups_end()
 
     assert not node.is_verified(digest)
+
+
+# -- the time of a blob: an image's name counts only for the blobs that were there before it --
+
+
+def test_an_older_name_does_not_count_for_a_download_without_a_record(node: Node) -> None:
+    image = build_image([SMALL_LAYER])
+    node.containerd.put_blob(image.manifest.content)
+    node.containerd.images_by_name[IMAGE_NAME] = Image(IMAGE_NAME, image.target, updated_at=time.time() - 60)
+    node.start_and_watch()
+
+    digest = node.download_without_record(SMALL_LAYER)
+
+    assert not node.store.inventory.repositories(digest)
+
+
+def test_an_adopted_layer_is_in_the_repository_of_its_image_although_its_record_is_younger(node: Node) -> None:
+    """Another namespace had the file, and the layer has got its record in ours only after the pull."""
+    image = build_image([SMALL_LAYER])
+    digest = write_blob(node.containerd.root, SMALL_LAYER)
+    os.utime(node.containerd.file_of(digest), (10, 10))
+    node.containerd.put_blob(image.manifest.content)
+    node.containerd.images_by_name[IMAGE_NAME] = Image(IMAGE_NAME, image.target, updated_at=20)
+    node.start_and_list()
+
+    node.store.adopt(digest, len(SMALL_LAYER))
+    node.watcher.wait_for_blobs(digest)
+    assert node.store.inventory.has_in_repository(replace(parse_image_name(IMAGE_NAME), reference=digest))
+
+    node.list_now()
+    assert node.store.inventory.has_in_repository(replace(parse_image_name(IMAGE_NAME), reference=digest))
+
+
+def test_an_old_file_does_not_let_a_name_count_for_a_layer_that_another_pull_has_brought_later(node: Node) -> None:
+    image = build_image([SMALL_LAYER])
+    digest = write_blob(node.containerd.root, SMALL_LAYER)
+    os.utime(node.containerd.file_of(digest), (10, 10))
+    node.containerd.put_blob(image.manifest.content)
+    node.containerd.images_by_name[IMAGE_NAME] = Image(IMAGE_NAME, image.target, updated_at=20)
+    private = frozenset({("private.test", "app")})
+    node.containerd.records[digest] = ContentInfo(len(SMALL_LAYER), private, committed_at=30)
+
+    node.start_and_list()
+
+    assert node.store.inventory.repositories(digest) == private
+
+
+# -- grants, which are labels of a manifest --
+
+
+def _wait_for_grants(node: Node, manifest: Digest, grants: set[str]) -> None:
+    strict_wait_until_equal("the manifest's grants", lambda: node.store.contents[manifest].grants, grants)
+
+
+def test_grants_add_up_and_outlast_a_listing(node: Node) -> None:
+    manifest = node.containerd.put_blob(build_image().manifest.content)
+    node.start_and_list()
+
+    node.store.save_grant(manifest, "first")
+    node.store.save_grant(manifest, "second")
+    _wait_for_grants(node, manifest, {"first", "second"})
+    node.list_now()
+
+    assert node.store.contents[manifest].grants == node.containerd.records[manifest].grants == {"first", "second"}
+
+
+def test_a_grant_is_saved_for_a_manifest_whose_record_comes_late(node: Node) -> None:
+    content = build_image().manifest.content
+    manifest = node.containerd.put_blob(content)
+    node.start_and_list()
+    node.containerd.late_records[manifest] = node.containerd.records.pop(manifest)
+
+    node.store.save_grant(manifest, "grant")
+
+    _wait_for_grants(node, manifest, {"grant"})
+    assert node.containerd.records[manifest].grants == {"grant"}
+
+
+def test_a_grant_goes_with_its_label(node: Node) -> None:
+    manifest = node.containerd.put_blob(build_image().manifest.content)
+    node.containerd.save_grant(manifest, "grant")
+    node.start_and_list()
+    assert node.store.contents[manifest].grants == {"grant"}
+
+    node.containerd.put_labels(manifest)  # replaces all labels
+    node.list_now()
+
+    assert not node.store.contents[manifest].grants
 
 
 # -- missing and damaged files --
