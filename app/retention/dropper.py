@@ -92,7 +92,9 @@ class Dropper:
         """Return the layer's spareness in the repository that needs it most, since no other one can stand in."""
         own_name = self.directory.membership.local().name
         by_repository = []
-        for repository in self.store.inventory.repositories(layer):
+        for repository in in_turns(self.store.inventory.repositories(layer)):
+            if not self.linker.admission.admits_repository(*repository):  # it has no holders, and needs none
+                continue
             holders = [member.name for member in self.directory.candidates(Key(*repository, layer).fingerprint)]
             by_repository.append(room.spareness(layer, own_name=own_name, holders=holders))
         return min(by_repository, default=room.spareness(layer, own_name=own_name, holders=()))

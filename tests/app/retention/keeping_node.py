@@ -42,6 +42,10 @@ MIN_FREE_PERCENT = 25
 _MEMBER = SimpleNamespace(name="node")
 
 
+def _path_of(image: TestImage, repository: str) -> str:
+    return f"team/{repository or image.digest.hex}"
+
+
 class StoreOnDisk(FakeStore):
     """A store whose blobs take space on a disk."""
 
@@ -128,7 +132,7 @@ class KeepingNode:
         self.store = StoreOnDisk()
         self.clock = FakeClock()
         self.containerd = FakeContainerdApi(self.store)
-        self._other_holders: dict[int, int] = {}  # by a layer's fingerprint
+        self._other_holders: dict[int, int] = {}  # by the fingerprint of a layer in a repository
         self.restart_mirror()
 
     def restart_mirror(self, admission: Admission | None = None, *, keep_layers: bool = True) -> None:
@@ -157,10 +161,11 @@ class KeepingNode:
         """Run one round of the task that links layers and makes room. Return its pause until the next, in seconds."""
         return self.retention.catch_up()
 
-    def set_other_holders(self, image: TestImage, count: int) -> None:
-        """Let so many other nodes have the image's layers."""
+    def set_other_holders(self, image: TestImage, count: int, repository: str = "") -> None:
+        """Let so many other nodes have the image's layers, in the repository that `pull` takes."""
         for layer in image.layers:
-            self._other_holders[layer.digest.fingerprint] = count
+            key = Key("registry.test", _path_of(image, repository), layer.digest)
+            self._other_holders[key.fingerprint] = count
 
     def _list_holders(self, fingerprint: int) -> list[SimpleNamespace]:
         # All have this node's name, so that only their number counts, and not their order.
@@ -206,10 +211,10 @@ class KeepingNode:
     def pull(self, *layers: bytes, other_holders: int = 0, repository: str = "") -> TestImage:
         """Make a whole pull of an image with these layers, by default from a repository of its own."""
         image = build_image(list(layers))
-        self.set_other_holders(image, other_holders)
+        self.set_other_holders(image, other_holders, repository)
         self.begin_pull(image)
 
-        name = f"registry.test/team/{repository or image.digest.hex}:{image.digest.hex}"
+        name = f"registry.test/{_path_of(image, repository)}:{image.digest.hex}"
         self.store.put_image(name, image, updated_at=self.clock.now)
         for digest in image.blobs:
             self.pulls.record_blob(digest)

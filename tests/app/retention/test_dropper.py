@@ -7,17 +7,21 @@ order:
 
 - First the layers of *replaced* images, after which a later image was pulled from the same repository.
 - Then the layers of the other images, and last the layers of running pulls.
-- Within each group, first the layers with the most *holders*: other nodes that have the layer too.
+- Within each group, first the layers with the most *holders*: other nodes that have the layer too. Of a layer's
+  repositories, the one with the fewest counts.
 
 Unless a test says otherwise, an image has a repository of its own and one layer, which takes 10 % of the disk and has
 no holder. So with 20 % free, exactly one layer must go. `fill_disk` adds other files until only so much is free, so a
 second call with 20 % takes away the room that the first drop has made.
 """
 
+import re
+
 import pytest
 
 from app.content.values import Image
 from app.oci.key import Key
+from lab.fakes.permissive import make_admission
 from lab.images import TestImage, build_image
 from tests.app.retention.keeping_node import PERCENT, REPOSITORY, KeepingNode
 
@@ -55,6 +59,27 @@ def test_layers_with_more_holders_go_first_until_the_reserve_is_free(node: Keepi
 
     _fill_disk_and_let_mirror_drop(node, free_percent=0)
     assert _still_on_disk(node, rare, common, last_copy) == []
+
+
+def test_the_last_copy_in_one_repository_stays_although_another_repository_has_many(node: KeepingNode) -> None:
+    rare = node.pull(_layer(b"a"), other_holders=1)
+    base = node.pull(_layer(b"b"), other_holders=5, repository="common")
+    node.pull(_layer(b"b"), other_holders=0, repository="only-here")
+
+    _fill_disk_and_let_mirror_drop(node, free_percent=20)
+
+    assert _still_on_disk(node, rare, base) == [base]
+
+
+def test_a_repository_that_is_not_shared_needs_no_last_copy(node: KeepingNode) -> None:
+    node.restart_mirror(make_admission(filters=[re.compile("/excluded$")]))
+    rare = node.pull(_layer(b"a"), other_holders=1)
+    base = node.pull(_layer(b"b"), other_holders=5, repository="common")
+    node.pull(_layer(b"b"), other_holders=0, repository="excluded")
+
+    _fill_disk_and_let_mirror_drop(node, free_percent=20)
+
+    assert _still_on_disk(node, rare, base) == [rare]
 
 
 def test_a_replaced_image_goes_before_an_older_image_with_more_holders(node: KeepingNode) -> None:
