@@ -26,6 +26,9 @@ from lab.fakes.permissive import make_admission, make_air_gaps
 from lab.fakes.store import FakeStore
 from lab.images import TestImage
 
+#: The repository of all pulls, unless a test names another.
+REPOSITORY_NAME = f"{REGISTRY}/{REPOSITORY}"
+
 
 class NodeWithRoots:
     """The real `Roots` and `Pulls`, with a fake clock and an empty fake of containerd's content store.
@@ -43,9 +46,11 @@ class NodeWithRoots:
         self.paces = PullPaces()
         self.roots = Roots(self.pulls, self.paces, self.clock)
 
-    def request(self, digest: Digest, kind: Kind = Kind.BLOB, registry: str = REGISTRY) -> Pull:
+    def request(
+        self, digest: Digest, kind: Kind = Kind.BLOB, registry: str = REGISTRY, repository: str = REPOSITORY
+    ) -> Pull:
         """Record a request of containerd. Return the newest pull, which the request has begun or belongs to."""
-        key = Key(registry, REPOSITORY, digest)
+        key = Key(registry, repository, digest)
         self.pulls.record_request(Query(kind, key, download_start=0, client=Client(acts_like_containerd=True)))
         return self.pulls.running[-1]
 
@@ -53,12 +58,12 @@ class NodeWithRoots:
         """Let containerd complete a blob, and let the node notice that."""
         self.pulls.record_blob(self.store.put_blob(content, sources=()))
 
-    def begin_pull(self, image: TestImage) -> Pull:
+    def begin_pull(self, image: TestImage, repository: str = REPOSITORY) -> Pull:
         """Let containerd request and store the image's manifest."""
-        pull = self.request(image.digest, Kind.MANIFEST)
+        pull = self.request(image.digest, Kind.MANIFEST, repository=repository)
         self.store_blob(image.manifest.content)
         # Make sure that the node has read the manifest, and so knows which blobs belong to the pull.
-        assert self.roots.pull_of(image.config.digest, REGISTRY) is pull
+        assert self.roots.pull_of(image.config.digest, f"{REGISTRY}/{repository}") is pull
         return pull
 
 

@@ -24,13 +24,13 @@ from app.herd.reporter import Reporter
 from app.herd.settings import (
     SETTLE_INTERVAL_S,
 )
+from app.oci.admission import Admission
 from app.oci.key import Digest
 from app.pulls.record import Pull
-from lab.fakes.peers import REGISTRY
 from lab.images import TestImage
 from tests.app.herd.growing_file import GrowingFile
 from tests.app.herd.network import Network
-from tests.app.herd.node_with_roots import DirectoryWithoutHolders, NodeWithRoots
+from tests.app.herd.node_with_roots import REPOSITORY_NAME, DirectoryWithoutHolders, NodeWithRoots
 
 MB = 1_000_000
 #: The blob that `node.file` is a download of.
@@ -56,8 +56,8 @@ class FakeCoordinator:
 class ReportingNode(NodeWithRoots):
     """A node whose containerd has begun to download `CONTENT` into `file`, which is still empty and not reported."""
 
-    def __init__(self, directory: Path) -> None:
-        super().__init__()
+    def __init__(self, directory: Path, admission: Admission | None = None) -> None:
+        super().__init__(admission)
         self.growth = GrowthWatcher()
         self.coordinator = FakeCoordinator()
         members = Network("n1", "n2").nodes["n1"].members
@@ -87,10 +87,10 @@ class ReportingNode(NodeWithRoots):
             file.cancel()
 
     def track_registry_download(self, digest: Digest) -> None:
-        self.reporter.track_registry_download(digest, REGISTRY, Level.CLUSTER)
+        self.reporter.track_registry_download(digest, REPOSITORY_NAME, Level.CLUSTER)
 
     def track_copy(self, digest: Digest, *, parent: str, levels: Level = Level.CLUSTER) -> None:
-        self.reporter.track_copy(digest, REGISTRY, levels, parent)
+        self.reporter.track_copy(digest, REPOSITORY_NAME, levels, parent)
 
     def next_report(self, awaited: str = "a report") -> Report:
         try:
@@ -112,7 +112,7 @@ class ReportingNode(NodeWithRoots):
                 return report
 
     def answer_as_root(self, digest: Digest) -> RootQueryReply:
-        return self.reporter.answer_root_query(RootQuery(digest, registry=REGISTRY))
+        return self.reporter.answer_root_query(RootQuery(digest, repository=REPOSITORY_NAME))
 
     def promises(self, digest: Digest) -> bool:
         """Return whether this node tells a coordinator that it has the blob or is going to download it."""

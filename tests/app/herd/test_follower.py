@@ -43,11 +43,11 @@ def test_a_deleted_file_is_reported_at_once(node: ReportingNode) -> None:
 
 def test_a_withdrawn_wait_for_a_blob_is_reported_as_ended(node: ReportingNode) -> None:
     """A node withdraws if containerd no longer wants a blob whose download has not begun."""
-    node.reporter.withdraw(Digest.of(b"other"), "registry.example")
+    node.reporter.withdraw(Digest.of(b"other"), "registry.example/app")
 
     report = node.next_report()
     assert report.ended
-    assert report.registry == "registry.example"
+    assert report.repository == "registry.example/app"
 
 
 def test_a_cancelled_download_is_reported_as_ended(node: ReportingNode) -> None:

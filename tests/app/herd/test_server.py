@@ -51,9 +51,9 @@ def _send_to_a(network: Network, message: PeerMessage, *, from_host: str = "") -
     return parse_message(reply, Advice | ReportReply | CurrentRoot)
 
 
-def _offer_as_root(network: Network, node: str, *, lost: str = "", registry: str = "") -> CurrentRoot:
+def _offer_as_root(network: Network, node: str, *, lost: str = "", repository: str = "") -> CurrentRoot:
     """Let a node offer to replace the root `lost`, or to be the first root. The reply names the root from now on."""
-    return network.nodes[node].client.replace_root(ReplaceRoot(DIGEST, node, lost, registry=registry))
+    return network.nodes[node].client.replace_root(ReplaceRoot(DIGEST, node, lost, repository=repository))
 
 
 def _place_member(network: Network, member: str, *, node: str, started_at: int) -> None:
@@ -61,25 +61,25 @@ def _place_member(network: Network, member: str, *, node: str, started_at: int) 
     network.nodes[member].membership.set_tags({"http": "7950", "node": node, "herd": str(started_at)})
 
 
-def test_different_registries_are_not_shared(network: Network) -> None:
-    """Anybody can pull a digest from a registry of their own, which must not get to send wrong bytes to other nodes."""
-    evil = "attacker.example"
-    real = "registry.example"
-    assert type(network.ask("a", registry=evil)) is UseRegistry
-    network.nodes["a"].client.report(registry_report("a", MIB, registry=evil))
+@pytest.mark.parametrize("evil", ["tenant.example/app", "registry.example/tenant", "registry.example:5000/app"])
+def test_different_repositories_share_no_download(network: Network, evil: str) -> None:
+    """Anybody can pull a digest from a repository of their own, and must neither get nor send the other one's bytes."""
+    real = "registry.example/app"
+    assert type(network.ask("a", repository=evil)) is UseRegistry
+    network.nodes["a"].client.report(registry_report("a", MIB, repository=evil))
 
-    assert type(network.ask("b", registry=real)) is UseRegistry
-    network.nodes["b"].client.report(registry_report("b", 1000, registry=real))
+    assert type(network.ask("b", repository=real)) is UseRegistry
+    network.nodes["b"].client.report(registry_report("b", 1000, repository=real))
 
     # "a" has more bytes, and would be the better parent if its download counted.
-    advice = network.ask("c", registry=real)
+    advice = network.ask("c", repository=real)
     assert isinstance(advice, UseParent)
     assert advice.node == "b"
 
-    # Each registry also has a root of its own: the first node that offers itself.
-    assert _offer_as_root(network, "a", registry=evil) == CurrentRoot("a")
-    assert _offer_as_root(network, "b", registry=real) == CurrentRoot("b")
-    assert _offer_as_root(network, "c", registry=real) == CurrentRoot("b")
+    # Each repository also has a root of its own: the first node that offers itself.
+    assert _offer_as_root(network, "a", repository=evil) == CurrentRoot("a")
+    assert _offer_as_root(network, "b", repository=real) == CurrentRoot("b")
+    assert _offer_as_root(network, "c", repository=real) == CurrentRoot("b")
 
 
 # -- long polls --
