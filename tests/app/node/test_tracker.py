@@ -2,13 +2,13 @@
 
 Other nodes ask this node for a layer only if it has *advertised* the layer. So the tracker watches containerd's store,
 and reports each change to the *directory*, which publishes the content in a Bloom filter. Content is known there by a
-*fingerprint*, a 64-bit number. If `nginx:1.27` is pulled, the tracker *announces* one fingerprint for each blob, one
-for the tag, and one for the *pair* of the tag and its digest. When content goes, the tracker *withdraws* its
-fingerprint. For a pair, it uses the cheaper `revoke`.
+*fingerprint*, a 64-bit number. If `nginx:1.27` is pulled, the tracker *announces* one fingerprint for each blob in
+that repository, one for the tag, and one for the *pair* of the tag and its digest. When content goes, the tracker
+*withdraws* its fingerprint. For a pair, it uses the cheaper `revoke`.
 
-The operator can exclude repositories from sharing, by rules called `Admission`. A blob does not say to which repository
-it belongs. The tracker learns that from the names of the images that contain the blob, or from the *labels* in which
-containerd notes where it has pulled the blob from.
+A blob does not say to which repository it belongs. The tracker learns that from the names of the images that contain
+the blob, or from the *labels* in which containerd notes where it has pulled the blob from. The operator can exclude
+repositories from sharing, by rules called `Admission`.
 
 `TrackedNode()` starts with an empty store, and admits everything. In its store, `put_blob` adds one blob, `put_name`
 adds only an image's name, and `put_image` adds the name and all blobs.
@@ -20,14 +20,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from app.content.values import Descriptor, Image
+from app.content.values import Image, Repository
 from app.node.tracker import Tracker
 from app.oci.admission import Admission
-from app.oci.key import Digest, parse_image_name
+from app.oci.key import Digest, Key, parse_image_name
 from app.oci.media_types import OCI_MANIFEST
 from app.telemetry.metrics import Metrics
 from lab.fakes.permissive import make_admission
-from lab.fakes.store import FakeStore
+from lab.fakes.store import NGINX, FakeStore
 from lab.images import TestBlob, TestImage, build_image
 
 NAME = "docker.io/library/nginx:1.27"
@@ -38,14 +38,15 @@ ONLY_LIBRARY = make_admission(filters=[re.compile("^[^/]*/(?!library/)")])
 class RecordingDirectory:
     """Records the announced fingerprints. Fails if a known one is announced, or an unknown one is withdrawn."""
 
-    def __init__(self) -> None:
+    def __init__(self, store: FakeStore) -> None:
+        self._store = store
         self.announced: set[int] = set()
         self.pairs: set[int] = set()
 
     def announce(self, fingerprint: int, popularity_key: int | None = None) -> None:
         assert fingerprint not in self.announced
-        # A pair's fingerprint is the XOR of those of its tag and its digest, which are announced before it.
-        is_pair = any(fingerprint ^ other in self.announced for other in self.announced)
+        # A pair's fingerprint is the XOR of those of its digest and of its tag, which is announced before it.
+        is_pair = any(fingerprint ^ digest.fingerprint in self.announced for digest in self._store.contents)
         if is_pair:
             self.pairs.add(fingerprint)
         self.announced.add(fingerprint)
@@ -64,7 +65,7 @@ class TrackedNode:
 
     def __init__(self, admission: Admission | None = None, store: FakeStore | None = None) -> None:
         self.store = store or FakeStore()
-        self.directory = RecordingDirectory()
+        self.directory = RecordingDirectory(self.store)
         self._metrics = Metrics()
         self.tracker = Tracker(
             self.store, self.directory, admission=admission or make_admission(), metrics=self._metrics
@@ -84,8 +85,12 @@ def tag_fingerprint(name: str) -> int:
     return parse_image_name(name).fingerprint
 
 
-def blob_fingerprints(image: TestImage) -> set[int]:
-    return {digest.fingerprint for digest in image.blobs}
+def blob_fingerprint(digest: Digest, repository: Repository = NGINX) -> int:
+    return Key(*repository, digest).fingerprint
+
+
+def blob_fingerprints(image: TestImage, repository: Repository = NGINX) -> set[int]:
+    return {blob_fingerprint(digest, repository) for digest in image.blobs}
 
 
 # -- a blob is advertised while it is stored, and a tag while its manifest is stored --
@@ -107,7 +112,7 @@ def test_only_a_stored_blob_is_advertised() -> None:
     node = TrackedNode()
 
     digest = node.store.put_blob(b"content")
-    assert node.advertised == {digest.fingerprint}
+    assert node.advertised == {blob_fingerprint(digest)}
 
     node.store.drop_blob(digest)
     assert node.advertised == set()
@@ -123,10 +128,37 @@ def test_a_tag_is_paired_only_with_its_latest_digest() -> None:
         assert node.directory.pairs == {parse_image_name(NAME).fingerprint_with(image.digest)}
 
 
-def test_a_removed_image_loses_its_tag_but_its_blobs_stay_advertised() -> None:
+def test_a_blob_is_advertised_once_for_each_repository_until_its_last_name_there_is_removed() -> None:
+    node = TrackedNode()
+    image = build_image()
+    other = ("reg.test:5000", "app")
+    for name in NAME, f"reg.test:5000/app@{image.digest}", "reg.test:5000/app:1":
+        node.store.put_image(name, image)
+
+    node.store.drop_image(NAME)
+    node.store.drop_image("reg.test:5000/app:1")
+    assert node.advertised == blob_fingerprints(image, other)
+
+    node.store.drop_image(f"reg.test:5000/app@{image.digest}")
+    assert node.advertised == set()
+
+
+def test_a_download_is_advertised_as_soon_as_it_arrives() -> None:
+    """The table of pulls learns of the blob by the tracker's signal, and then tells the inventory its repository."""
+    node = TrackedNode()
+    node.tracker.blob_arrived.connect(lambda digest: node.store.inventory.record_download(digest, NGINX))
+
+    digest = node.store.put_blob(b"layer", sources=())
+
+    assert node.advertised == {blob_fingerprint(digest)}
+
+
+def test_a_removed_image_loses_its_tag_but_its_labelled_blobs_stay_advertised() -> None:
     node = TrackedNode()
     image = build_image(layers=[b"one"])
     node.store.put_image(NAME, image)
+    for blob in image.blobs.values():
+        node.store.put_blob(blob.content, sources=[NGINX])
 
     node.store.drop_image(NAME)
 
@@ -160,7 +192,7 @@ def test_a_tag_is_advertised_while_its_manifest_is_present() -> None:
     assert node.advertised == set()
 
     node.store.put_blob(image.manifest.content, sources=())
-    assert node.advertised == {image.digest.fingerprint, tag_fingerprint(NAME)}
+    assert node.advertised == {blob_fingerprint(image.digest), tag_fingerprint(NAME)}
 
     node.store.drop_blob(image.digest)
     assert node.advertised == set()
@@ -185,11 +217,11 @@ def test_a_moved_tag_is_withdrawn_until_the_new_manifest_arrives() -> None:
     node = TrackedNode()
     old = build_image(layers=[b"old"])
     new = build_image(layers=[b"new"])
-    node.store.put_blob(old.manifest.content, sources=())
+    node.store.put_blob(old.manifest.content, sources=[NGINX])
     node.store.put_name(NAME, old.target)
 
     node.store.put_name(NAME, new.target)
-    assert node.advertised == {old.digest.fingerprint}
+    assert node.advertised == {blob_fingerprint(old.digest)}
 
     node.store.put_blob(new.manifest.content, sources=())
     assert tag_fingerprint(NAME) in node.advertised
@@ -207,7 +239,7 @@ def test_two_spellings_of_a_tag_are_advertised_until_both_are_removed() -> None:
     assert tag_fingerprint("reg.test/app:1") in node.advertised
 
     node.store.drop_image("reg.test/app:1")
-    assert node.advertised == {image.digest.fingerprint}
+    assert node.advertised == set()
 
 
 def test_repeated_reports_change_nothing() -> None:
@@ -258,7 +290,10 @@ def test_the_advertised_content_equals_the_store_after_any_changes(
         apply_change(node.store, name, manifest)
 
         tags = {tag_fingerprint(image.name) for image in node.store.inventory.images()}
-        blobs = {digest.fingerprint for digest in node.store.contents}
+        inventory = node.store.inventory
+        blobs = {
+            blob_fingerprint(digest, each) for digest in node.store.contents for each in inventory.repositories(digest)
+        }
         assert node.advertised == tags | blobs
 
 
@@ -299,19 +334,20 @@ def test_blobs_are_withdrawn_when_only_excluded_images_have_them() -> None:
 def test_a_label_of_an_admitted_repository_admits_a_blob() -> None:
     """During a pull, the image has no name yet, so the label is all that shows the repository."""
     node = TrackedNode(ONLY_LIBRARY)
-    digest = node.store.put_blob(b"layer")
+    digest = node.store.put_blob(b"layer", sources=())
     assert node.advertised == set()
 
     node.store.put_blob(b"layer", sources=[("docker.io", "library/nginx")])
-    assert node.advertised == {digest.fingerprint}
+    assert node.advertised == {blob_fingerprint(digest)}
 
 
-def test_a_label_without_the_port_admits_a_digest() -> None:
-    """containerd's labels lack the registry's port, so they also match a `--mirrored-registry` that has one."""
+def test_a_label_without_the_port_is_not_advertised_for_a_registry_with_one() -> None:
+    """containerd's labels lack the registry's port, and nobody may get the blob without it."""
     node = TrackedNode(make_admission(registries=frozenset({"reg.test:5000"})))
-    digest = node.store.put_blob(b"layer", sources=[("reg.test", "app")])
 
-    assert node.advertised == {digest.fingerprint}
+    node.store.put_blob(b"layer", sources=[("reg.test", "app")])
+
+    assert node.advertised == set()
 
 
 @pytest.mark.parametrize(
@@ -332,56 +368,19 @@ def test_a_label_does_not_admit_an_image_excluded_by_its_port(admission: Admissi
 
     # No image's name contradicts the label of another repository, so that label counts.
     node.store.put_blob(image.manifest.content, sources=[("reg.test", "another")])
-    assert node.advertised == {image.digest.fingerprint}
+    assert node.advertised == {blob_fingerprint(image.digest, ("reg.test", "another"))}
 
 
 # -- a *strict* registry must approve each pull, so nodes share its layers and configs, but no manifests or tags --
 
 
-class StoreThatNamesDuringStat(FakeStore):
-    """A store where a blob gets an image name while its media type is requested."""
-
-    def __init__(self, image: TestImage) -> None:
-        super().__init__()
-        self._image: TestImage | None = image
-
-    def stat(self, digest: Digest) -> Descriptor:
-        found = super().stat(digest)
-        image = self._image
-        self._image = None  # only the first call adds the name
-        if image is not None:
-            self.put_name("quay.io/app:1", image.target)
-        return found
-
-
-def test_a_manifest_that_is_named_during_its_examination_is_advertised() -> None:
-    """A manifest without a name may be strict, so it is held back. A name that arrives just then must not be missed."""
-    image = build_image()
-    node = TrackedNode(make_admission(strict=("docker.io/library/",)), StoreThatNamesDuringStat(image))
-
-    node.store.put_blob(image.manifest.content, sources=())
-
-    assert node.advertised == {image.digest.fingerprint, tag_fingerprint("quay.io/app:1")}
-
-
-def test_strict_manifests_and_tags_are_not_advertised() -> None:
+def test_the_tags_of_a_strict_repository_are_not_advertised() -> None:
     """Only `docker.io/library/` is strict here."""
     node = TrackedNode(make_admission(strict=("docker.io/library/",)))
-    image = build_image([b"secret"])
-    public = build_image([b"public"])
+    image = build_image()
 
-    # Without names, either manifest may be strict.
-    for blob in (*image.blobs.values(), *public.blobs.values()):
-        node.store.put_blob(blob.content, sources=())
-    layers_and_configs = {
-        each.digest.fingerprint for each in (image.config, *image.layers, public.config, *public.layers)
-    }
-    assert node.advertised == layers_and_configs
+    node.store.put_image(NAME, image)
+    node.store.put_image("quay.io/app:1", image)
 
-    # The names show which of the two is public.
-    node.store.put_name(NAME, image.target)
-    node.store.put_name("quay.io/app:1", public.target)
-    assert node.advertised == layers_and_configs | {public.digest.fingerprint, tag_fingerprint("quay.io/app:1")}
-
-    node.store.put_name("docker.io/library/copy:1", public.target)
-    assert node.advertised == layers_and_configs, "the manifest is strict now, so its tag can't be served either"
+    blobs = blob_fingerprints(image) | blob_fingerprints(image, ("quay.io", "app"))
+    assert node.advertised == blobs | {tag_fingerprint("quay.io/app:1")}

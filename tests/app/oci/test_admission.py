@@ -204,40 +204,6 @@ def test_tags_and_manifests_of_a_strict_registry_are_excluded_on_any_port(
     assert ("--strict-registry" in str(reason_for_tag)) is is_strict
     assert ("--strict-registry" in str(reason_for_manifest)) is is_strict
     assert reason_for_layer is None
-    assert admission.may_serve_manifest(digest, [(registry, name)]) == (not is_strict)
-
-
-@pytest.mark.parametrize(
-    ("own_repositories", "is_served"),
-    [
-        pytest.param([], False, id="none"),
-        pytest.param([("docker.io", "library/redis")], False, id="another repository"),
-        pytest.param([("quay.io", "library/nginx")], False, id="another registry"),
-        pytest.param([("docker.io", "library/nginx")], True, id="the requested one"),
-        pytest.param([("docker.io", "library/redis"), ("docker.io", "library/nginx")], True, id="among others"),
-        pytest.param([("docker.io", "library/nginx"), ("strict.test", "app")], False, id="also in a strict registry"),
-        pytest.param(
-            [("docker.io", "library/nginx"), ("docker.io", "team/app")], False, id="also in a strict repository"
-        ),
-    ],
-)
-def test_a_manifest_is_served_only_under_its_own_repositories_and_only_if_none_is_strict(
-    own_repositories: list[tuple[str, str]], is_served: bool
-) -> None:
-    admission = make_admission(strict=("strict.test/", "docker.io/team/"))
-
-    key = Key.parse("docker.io", "library/nginx", _DIGEST)
-
-    assert admission.may_serve_manifest(key, own_repositories) is is_served
-
-
-@pytest.mark.parametrize(
-    ("requested_registry", "label"), [("reg.test:5000", "reg.test"), ("[fd00::1]:5000", "[fd00::1]")]
-)
-def test_a_manifest_is_served_although_its_label_lacks_the_port(requested_registry: str, label: str) -> None:
-    assert make_admission().may_serve_manifest(
-        Key.parse(requested_registry, "team/app", _DIGEST), [(label, "team/app")]
-    )
 
 
 @pytest.mark.parametrize("pattern", [r"^myteam\.test:443/", r"^MyTeam\.test[:/]", r"^myteam\.test/app:v1$"])
