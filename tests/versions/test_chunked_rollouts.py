@@ -17,7 +17,7 @@ from lab.nodes.containerd import Release
 from lab.nodes.containerd_config import ADVISED_CHUNKS, ADVISED_CRI_CHUNKS
 from lab.nodes.cri import Call, Outcome
 from lab.nodes.herd import pull_everywhere
-from lab.nodes.holders import wait_until_known
+from lab.nodes.holders import wait_until_granted, wait_until_known
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
@@ -185,6 +185,7 @@ def test_layers_of_several_chunks_come_from_a_peer_while_the_registry_is_down(sh
     shared_lab.upstream.push(image, "held", "v1")
     holder.pull("held:v1")
     wait_until_known(*image.digests, holder=holder, at=others)
+    wait_until_granted(image.digest, holder=holder)
     shared_lab.upstream.process.stop()
 
     pulls = [node.start_pull("held:v1", timeout_s=120) for node in others]

@@ -15,7 +15,7 @@ import pytest
 
 from lab.nodes.containerd_config import CHUNK_BYTES
 from lab.nodes.cri import Call
-from lab.nodes.holders import wait_until_known, wait_until_served
+from lab.nodes.holders import wait_until_granted, wait_until_known, wait_until_served
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
@@ -87,6 +87,7 @@ def test_a_peer_sends_a_layer_in_one_stream(lab: Lab) -> None:
     puller = lab.nodes["n2"]
     holder.pull("team/chunks:peer")
     wait_until_served("team/chunks:peer", *image.digests, holder=holder, at=puller)
+    wait_until_granted(image.digest, holder=holder)
     lab.upstream.process.stop()
     single_streams_before = count_single_streams(puller)
 
@@ -126,6 +127,7 @@ def test_a_peer_completes_a_cancelled_pull_while_the_registry_is_down(lab: Lab) 
     puller = lab.nodes["n2"]
     holder.pull(reference)
     wait_until_known(*image.digests, holder=holder, at=puller)
+    wait_until_granted(image.digest, holder=holder)
     lab.upstream.process.stop()
 
     first_pull = start_slow_pull(puller, reference, holder=holder)
