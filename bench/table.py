@@ -81,6 +81,12 @@ BENCHMARKS = {
         "bench.gossip.engines", "our gossip engine beside Serf", smallest="--seconds 2 --changes 2 --simulated 10"
     ),
     "cold": Benchmark("bench.overhead.cold", "what the mirror adds to the pull of a new image", smallest="--pairs 2"),
+    "update": Benchmark(
+        "bench.overhead.update",
+        "a small update of a private image, from a peer and without Rykte",
+        smallest="--rounds 1",
+        set_up=(*_CONTAINERDS, _NGINX),
+    ),
     "idle": Benchmark(
         "bench.overhead.idle", "an idle node in a large cluster", smallest="--size 10 --images 2 --seconds 5"
     ),

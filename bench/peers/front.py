@@ -2,11 +2,15 @@
 
 nginx adds TLS, demands a token, and redirects each request for a blob to another host. A pull of one new layer then
 takes ten requests, where the lab's plain registry needs four.
+
+Everybody gets a token, but the repositories below `private/` accept only that of a client with a secret. nginx tells
+the two apart by the method: containerd posts a secret, and sends a GET if it has none. Any secret is right.
 """
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
+from typing import NamedTuple
 
 from lab.nodes.command import run
 from lab.nodes.lab import Lab
@@ -24,7 +28,17 @@ pid {home}/nginx.pid;
 error_log stderr;
 events {{}}
 http {{
-  access_log off;
+  log_format requests '$remote_addr $request_method $uri';
+  access_log {home}/requests.log requests;
+  map $request_method $token {{
+    POST private;
+    default public;
+  }}
+  map "$http_authorization $uri" $is_refused {{
+    "~^Bearer private " 0;
+    "~^Bearer public (?!/v2/private/)" 0;
+    default 1;
+  }}
   proxy_buffering off;
   ssl_certificate {home}/certificate.pem;
   ssl_certificate_key {home}/key.pem;
@@ -34,10 +48,10 @@ http {{
     server_name {registry};
     location = /token {{
       default_type application/json;
-      return 200 '{{"token": "right", "expires_in": 300}}';
+      return 200 '{{"token": "$token", "access_token": "$token", "expires_in": 300}}';
     }}
     location / {{
-      if ($http_authorization != "Bearer right") {{
+      if ($is_refused) {{
         add_header WWW-Authenticate 'Bearer realm="https://{registry}/token",service="registry"' always;
         return 401;
       }}
@@ -56,6 +70,18 @@ http {{
   }}
 }}
 """
+
+
+class FrontRequest(NamedTuple):
+    client_address: str
+    method: str
+    path: str
+
+
+def front_requests(lab: Lab) -> list[FrontRequest]:
+    """Return all requests that the registry, its token service and its storage have responded to, oldest first."""
+    lines = (lab.directory / "front/requests.log").read_text().splitlines()
+    return [FrontRequest(*line.split()) for line in lines]
 
 
 @contextmanager
