@@ -106,6 +106,10 @@ class Case:
     #: The case fails if the column `uplink` of its row `herd` is higher.
     max_copies: float = 1.1
 
+    @property
+    def needs_first_node_as_root(self) -> bool:
+        return self.start_s is _first_node_becomes_root
+
     def scaled(self, divisor: int) -> "Case":
         """Return this case with slower links, and with smaller layers except for the small image."""
         images = [sizes if sizes is _SMALL_IMAGE else [size / divisor for size in sizes] for sizes in self.images]
@@ -159,7 +163,10 @@ def _kill_idle_mirror(targets: FaultTargets) -> None:
 
 
 def _first_node_becomes_root(node: int, _image: int) -> float:
-    """Start the first three nodes 50 ms apart, so that the first becomes the root, and the second its first child."""
+    """Start the second node 50 ms before the rest, so that it becomes the root's first child.
+
+    All but the first node also wait until that one is the root.
+    """
     return min(node, 2) / 20
 
 
@@ -188,8 +195,10 @@ CASES = {
     "many-layers": Case(nodes=4, images=[[3] * 100]),
     "small": Case(nodes=4, images=[_SMALL_IMAGE]),
     "two-images": Case(nodes=4, images=[_USUAL_IMAGE] * 2),
-    "four-images": Case(nodes=4, images=[[5] * 6] * 4, base_layers_mb=[10] * 3),
-    "eight-images": Case(nodes=4, images=[[5] * 4] * 8, base_layers_mb=[10] * 3),
+    # Nodes share a layer only within a repository, so the base may come once for each image that has it. That adds up
+    # to 30 MB to the 150 MB of the four images, and up to 90 MB to the 190 MB of the eight.
+    "four-images": Case(nodes=4, images=[[5] * 6] * 4, base_layers_mb=[10] * 3, max_copies=1.3),
+    "eight-images": Case(nodes=4, images=[[5] * 4] * 8, base_layers_mb=[10] * 3, max_copies=1.6),
     "three-long": Case(
         nodes=4, images=[[10] * 12, [5] * 12, [2] * 12], registry_mbit=16, start_s=_each_image_has_another_root
     ),
@@ -245,7 +254,7 @@ CASES = {
         nodes=4,
         images=[_USUAL_IMAGE],
         start_s=_first_node_becomes_root,
-        refusal=Refusal(429, "/manifests/"),
+        refusal=Refusal(429, "/blobs/"),
         ignores_root=True,
     ),
     # Faults in the middle of the download.

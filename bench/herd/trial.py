@@ -23,6 +23,7 @@ from lab.nodes.herd import unpack_and_discard
 from lab.nodes.image import Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
+from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until
 
 _MB = 1_000_000
@@ -100,9 +101,16 @@ class Trial:
         """Start each pull and fault at its time after `began_at`. Wait for the pulls that count, and return them."""
         case = self._case
         pulls = self._plan_pulls()
+        delay_s = 0.0
         for pull in pulls:
-            _sleep_until(began_at + pull.start_s)
+            _sleep_until(began_at + delay_s + pull.start_s)
             self._calls[pull.node][pull.image_name] = pull.node.start_pull(pull.image_name, PULL_TIMEOUT_S)
+
+            # A node becomes the root when it requests the config, after several round trips to the registry. A later
+            # node could overtake it on the way, and the case would then slow down or refuse a mere child.
+            if case.needs_first_node_as_root and pull is pulls[0]:
+                self._wait_for_root()
+                delay_s = time.time() - began_at
 
         if case.slow_link and case.slow_link.from_s > 0:
             _sleep_until(began_at + case.slow_link.from_s)
@@ -111,7 +119,7 @@ class Trial:
         victim = None
         if case.fault:
             _sleep_until(began_at + FAULT_AT_S)
-            victim = self._wait_for_gate() if case.has_cells else self._find_root()
+            victim = self._wait_for_gate() if case.has_cells else self._wait_for_root()
             case.fault(FaultTargets(victim, victim_pulls=self._calls[victim], idle_node=self._lab.nodes[IDLE_NODE]))
 
         ignored_node = self._choose_ignored_node(victim)
@@ -150,10 +158,9 @@ class Trial:
 
         first_mirror = self.nodes[0].rykte
         if first_mirror.process.is_running():  # some trials have no mirrors
-            last_layer = self._images[image_name].layers[-1]
             wait_until(
                 "the first node knows that the idle node holds the image",
-                lambda: first_mirror.holders(last_layer.digest),
+                lambda: first_mirror.holders(f"{REGISTRY}/{image_name}"),
                 satisfies=lambda holders: IDLE_NODE in holders,
             )
 
@@ -179,12 +186,18 @@ class Trial:
     def _slow_to_tenth_of_registry(self, node: Node) -> None:
         node.namespace.slow_down(self._case.registry_mbit // 10, both_ways=True)
 
-    def _find_root(self) -> Node:
-        """Return the root of the first image. Without mirrors there is none, and the first node takes its place."""
-        for node in self.nodes:
-            if any(self._first_image.digest in line for line in _log_lines_with(_ROOT_LOG_TEXT, node)):
-                return node
-        return self.nodes[0]
+    def _wait_for_root(self) -> Node:
+        """Return the root of the first image. Without shared downloads, the first node takes its place."""
+        first_mirror = self.nodes[0].rykte
+        if not first_mirror.process.is_running() or "--no-herd" in first_mirror.options:
+            return self.nodes[0]
+
+        root = wait_until("a node is the root", lambda: next(filter(self._is_root, self.nodes), None))
+        assert root is not None
+        return root
+
+    def _is_root(self, node: Node) -> bool:
+        return any(self._first_image.digest in line for line in _log_lines_with(_ROOT_LOG_TEXT, node))
 
     def _wait_for_gate(self) -> Node:
         gate = wait_until("a gate has children", lambda: next(filter(self._is_gate_with_children, self.nodes), None))
