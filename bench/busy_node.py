@@ -196,7 +196,7 @@ def _measure_pulls(lab: Lab, busy: BusyNode, case: Case, megabytes: int, millico
     for holder in holders:
         holder.pull(reference, _PULL_TIMEOUT_S)
         for puller in pullers:
-            _wait_until_holder_is_known(puller, holder, image)
+            _wait_until_holder_is_known(puller, holder, reference)
     time.sleep(_SETTLE_S)
 
     # The node is just as busy without mirrors. Its mirror then has the chart's request, but nothing to do.
@@ -215,10 +215,10 @@ def _measure_pulls(lab: Lab, busy: BusyNode, case: Case, megabytes: int, millico
     return Measurement(seconds, copies)
 
 
-def _wait_until_holder_is_known(puller: Node, holder: Node, image: Image) -> None:
+def _wait_until_holder_is_known(puller: Node, holder: Node, reference: str) -> None:
     wait_until(
         f"{puller.name} knows the holder {holder.name}",
-        lambda: puller.rykte.holders(image.layers[-1].digest),
+        lambda: puller.rykte.holders(f"{REGISTRY}/{reference}"),
         satisfies=lambda names: holder.name in names,
         timeout_s=15,
     )

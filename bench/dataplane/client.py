@@ -136,8 +136,10 @@ def send_heads_periodically(host: str, port: int, path: str, period_s: float) ->
     while input_reader.is_alive():
         sent_at = time.monotonic()
         connection.sendall(request)
-        _read_head(connection)
+        status = _read_head(connection).status
         now = time.monotonic()
+        if status != 200:
+            raise SystemExit(f"HEAD {path} was answered by {status}")
         requests.append((sent_at, (now - sent_at) * 1000))
         time.sleep(max(0.0, sent_at + period_s - now))
     return {"requests": requests}

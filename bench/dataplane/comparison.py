@@ -41,6 +41,8 @@ class ServerComparison:
         self._rounds = rounds
         large_layer, small_layer = image.layers
         self._large_layer_path = _request_path(f"blobs/{large_layer.digest}")
+        # With `ns`, a HEAD would begin a pull, and the mirror declines that for a layer.
+        self._head_path = f"/v2/docker.io/library/bench/blobs/{large_layer.digest}"
         self._small_layer_path = _request_path(f"blobs/{small_layer.digest}")
         self._manifest_path = _request_path(f"manifests/{image.digest}")
 
@@ -190,8 +192,7 @@ class ServerComparison:
 
     def _measure_head_p50_and_p99_ms(self, server: Server) -> tuple[float, float]:
         """Return the median and the 99th percentile of HEAD response times while all bodies were being sent."""
-        path = self._large_layer_path
-        heads = ClientProcess(client.send_heads_periodically, server, path=path, period_s=_HEAD_PERIOD_S)
+        heads = ClientProcess(client.send_heads_periodically, server, path=self._head_path, period_s=_HEAD_PERIOD_S)
         heads.wait_until_started()
         download = self._download_large_layer(server, streams=_MANY_STREAMS)
         requests = heads.finish()["requests"]
@@ -204,9 +205,7 @@ class ServerComparison:
     def _measure_head_cpu_us_and_rate(self, server: Server) -> tuple[float, float]:
         """Return the CPU microseconds of one HEAD, and the number of responses per second."""
         cpu_before_s = cpu_seconds(server.pid)
-        heads = run_client(
-            client.send_heads_at_full_speed, server, path=self._large_layer_path, connections=16, count=8000
-        )
+        heads = run_client(client.send_heads_at_full_speed, server, path=self._head_path, connections=16, count=8000)
         cpu_s = cpu_seconds(server.pid) - cpu_before_s
         return cpu_s / heads["responses"] * 1e6, heads["responses"] / heads["seconds"]
 

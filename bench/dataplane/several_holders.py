@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from lab.nodes.containerd import DEFAULT_RELEASE
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
+from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until
 
 _LAYER_BYTES = 96 * MEBIBYTE
@@ -62,7 +63,7 @@ def _time_pull(lab: Lab, speeds_mbit: Sequence[int], round_number: int) -> float
         holder.pull(reference)
     wait_until(
         f"{_PULLER} knows the holders {holder_names}",
-        lambda: puller.rykte.holders(image.layers[0].digest),
+        lambda: puller.rykte.holders(f"{REGISTRY}/{reference}"),
         satisfies=set(holder_names).issubset,
     )
 

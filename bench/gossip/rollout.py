@@ -5,8 +5,8 @@ node announced everything at once, a rollout would flood the gossip. The product
 when, given how many nodes hold a key already.
 
 Method: each node is an `Announcer` on a virtual clock, with seed 1. It begins at a random time, and gets 15 layers
-within 6 s, and then the tag. If the tag has *moved*, the node also announces a *tombstone*: a key which says that the
-tag no longer has its old digest there.
+within 6 s, and then the tag and a *grant*, which says who may have the image while its registry is down. If the tag has
+*moved*, the node also announces a *tombstone*: a key which says that the tag no longer has its old digest there.
 
 The real gossip protocol is too slow to simulate for so many nodes. So a broadcast reaches a tenth of the nodes every
 20 ms, which is about as fast as `bench.gossip.cluster` measures, and none is lost. So the nodes need not compare their
@@ -85,6 +85,7 @@ class _Rollout:
         layers = [self._rng.getrandbits(64) for _ in range(_LAYERS)]
         # A tag has one key for its name alone, and one for its name with the digest that it points to.
         tag, tag_with_new_digest, tag_with_old_digest = (self._rng.getrandbits(64) for _ in range(3))
+        grant = self._rng.getrandbits(64)
 
         for node in self._nodes:
             begins_at = self._rng.uniform(0.0, duration_s - _ONE_PULL_S)
@@ -93,6 +94,7 @@ class _Rollout:
 
             ends_at = begins_at + _ONE_PULL_S
             self._schedule(ends_at, partial(self._add_key, node, tag_with_new_digest))
+            self._schedule(ends_at, partial(self._add_key, node, grant))
             if has_tag_moved:
                 self._schedule(ends_at, partial(self._add_tombstone, node, tag_with_old_digest))
             else:

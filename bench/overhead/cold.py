@@ -10,7 +10,8 @@ three layers of 100 kB. Three more nodes only run mirrors, and are the coordinat
 
 All figures are medians in ms. The row `herd` is with the question, `off` is without, and `longer` is the difference
 within a pair of pulls. The column `pull` is the whole pull. The other columns say how long the mirror has needed to
-respond to containerd's request for that part of the image (for layers: the slowest).
+respond to containerd's request for that part of the image (for layers: the slowest). The index and the manifest come
+from the registry without a question.
 
 At the end, one node is cut off the network. The last line shows how long a pull waits for such a silent coordinator.
 
@@ -30,7 +31,7 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 
 _LAYER_BYTES = 100_000
-_COLUMNS = ("pull", "index", "manifest", "config", "layers")
+_COLUMNS = ("pull", "config", "layers")
 #: After this time, a mirror has no open connection to a coordinator.
 _CONNECTIONS_CLOSED_AFTER_S = 5.0
 #: Only some images have the node that is cut off as their coordinator, so many pulls are needed to meet it.
@@ -110,7 +111,7 @@ def _time_pull(lab: Lab, node: Node) -> PullTimes:
 
 def _response_times_from_log(node: Node, repository: str, image: TestImage) -> PullTimes:
     """Return how long the mirror has needed for the slowest request by digest of each column, or 0 without any."""
-    columns = {str(image.digest): "index", str(image.manifest.digest): "manifest", str(image.config.digest): "config"}
+    columns = {str(image.config.digest): "config"} | {str(layer.digest): "layers" for layer in image.layers}
     times = dict.fromkeys(_COLUMNS, 0.0)
     for line in node.rykte.process.tail(_RECENT_LOG_LINES).splitlines():
         if repository not in line:
@@ -118,9 +119,7 @@ def _response_times_from_log(node: Node, repository: str, image: TestImage) -> P
 
         # The mirror logs each request as JSON. If the request names a digest, its `key` ends with `@` and that digest.
         record = json.loads(line)
-        if record["event"] == "request" and "@" in record["key"]:
-            digest = record["key"].partition("@")[2]
-            column = columns.get(digest, "layers")
+        if record["event"] == "request" and (column := columns.get(record["key"].partition("@")[2])):
             times[column] = max(times[column], record["ms"])
     return times
 

@@ -15,13 +15,14 @@ from gevent import socket
 from app.directory import bloom
 from app.directory.own_filter import OwnFilter
 from app.directory.versions import origin_of
-from app.peers.tags import PROTOCOL_VERSION
+from app.peers.tags import PROTOCOL_VERSION, format_time
 from gossip.wire.messages import NodeEntry, WireState
 from gossip.wire.serf import encode_tags
 
 #: The number of different images in the cluster.
 CLUSTER_IMAGES = 2000
-KEYS_PER_IMAGE = 17
+#: An image has 17 blobs, and one *grant*, which says who may have it while its registry is down.
+KEYS_PER_IMAGE = 18
 
 
 class Puppet:
@@ -47,8 +48,8 @@ class Puppet:
             "v": PROTOCOL_VERSION,
             "http": str(registry_port),
             "start": start_id,
-            "since": f"{now}000",
-            "herd": str(now),
+            "since": format_time(now * 1000),
+            "herd": format_time(now),
             "zone": f"zone-{number % 3}",
         }
         self.table_entry = NodeEntry(

@@ -59,7 +59,7 @@ class _Pull:
 def main() -> str | None:
     """Run the benchmark and print the table. Return what has failed, or None."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=9, help="versions to pull by tag, and as many by digest")
+    parser.add_argument("--rounds", type=int, default=7, help="versions to pull by tag, and as many by digest")
     parser.add_argument("--containerd", choices=RELEASES, default="containerd-2.4")
     options = parser.parse_args()
     if options.rounds < 1:

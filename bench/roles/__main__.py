@@ -4,7 +4,7 @@ In these roles, many nodes turn to one mirror at the same time:
 
   coordinator      tells each node that needs a new layer where to get it
   aggregator       collects the nodes' reports on the speed of a registry
-  holder of a tag  tells the nodes which digest a tag has, while the registry is down
+  holder of a tag  tells the nodes which digest a tag has and who may have it, while the registry is down
 
 Method: the mirror has a cluster key, and a real containerd with 60 images. Each other member has as many, and gets a
 new one every hour. Those members are *puppets*: one `Crowd` in this process sends the traffic of all of them. The

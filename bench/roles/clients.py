@@ -2,7 +2,8 @@
 
 A node that needs a new layer asks a *coordinator* for its *parent*, the node from which to download, and then reports
 its progress. While it pulls, it also reports to an *aggregator*, which estimates the registry's speed. If the registry
-is down, it asks a *holder* of a tag for the tag's digest. In `bench.roles`, one real mirror has all three roles.
+is down, it asks a *holder* of a tag for the tag's digest, and for a *grant*, which says that its pod may have the
+image. In `bench.roles`, one real mirror has all three roles.
 
 The clients must be much cheaper than the mirror, or they would measure themselves. So their requests are signed in
 advance, and they use plain non-blocking sockets instead of the product's HTTP client, `Peers`. A client ends at its
@@ -37,9 +38,11 @@ from app.oci.key import Digest
 from app.peers.client import Peers
 from app.peers.http_message import read_head, write_request
 from app.peers.messages import PeerMessage, parse_message
+from app.upstream.claims import CLAIMS_PREFIX, REPLY_TIMEOUT_S, ClaimQuery
 from bench.overhead.puppets import Puppet
 
 REGISTRY = "registry.example"
+_REPOSITORY = f"{REGISTRY}/team/service"
 _LAYER_BYTES = 150_000_000
 #: A node receives the layer in this many report intervals.
 _REPORT_INTERVALS_PER_LAYER = 2
@@ -172,7 +175,7 @@ def _layer_messages(client: Client, layer: Digest) -> tuple[ParentRequest, list[
         holder="",
         total=0,
         long_poll_ms=int(1000 * MAX_LONG_POLL_S),
-        registry=REGISTRY,
+        repository=_REPOSITORY,
     )
 
     bytes_per_interval = _LAYER_BYTES // _REPORT_INTERVALS_PER_LAYER
@@ -187,7 +190,7 @@ def _layer_messages(client: Client, layer: Digest) -> tuple[ParentRequest, list[
             received=offset,
             complete=offset == _LAYER_BYTES,
             ended=False,
-            registry=REGISTRY,
+            repository=_REPOSITORY,
         )
         for offset in offsets
     ]
@@ -255,17 +258,24 @@ def prepare_rate_reports(client: Client) -> Script:
 
 
 def prepare_tag_request(client: Client, path: str) -> Script:
-    """Ask a holder for the digest of a tag, as a node does while the registry is down."""
-    request = client.sign("HEAD", path)
+    """Ask a holder for the digest of a tag, and then for its grant, as a node does while the registry is down."""
+    tag_request = client.sign("HEAD", path)
+    # The holder's work is the same whether or not it has the grant.
+    grant_request = client.sign("POST", f"{CLAIMS_PREFIX}/ClaimQuery", ClaimQuery(("0" * 32,)).to_json())
 
     def run() -> None:
-        deadline = time.monotonic() + COMPARISON_TIMEOUT_S
-        while (left_s := deadline - time.monotonic()) > 0:
-            with suppress(TurnedAway):
-                client.send(request, left_s, connect_timeout_s=left_s)
-                return
-            client.close()
-            time.sleep(COMPARISON_RETRY_INTERVAL_S)
-        raise TurnedAway("turned away")
+        _ask_until_tag_is_resolved(client, tag_request)
+        client.send(grant_request, REPLY_TIMEOUT_S)
 
     return run
+
+
+def _ask_until_tag_is_resolved(client: Client, signed_request: bytes) -> None:
+    deadline = time.monotonic() + COMPARISON_TIMEOUT_S
+    while (left_s := deadline - time.monotonic()) > 0:
+        with suppress(TurnedAway):
+            client.send(signed_request, left_s, connect_timeout_s=left_s)
+            return
+        client.close()
+        time.sleep(COMPARISON_RETRY_INTERVAL_S)
+    raise TurnedAway("turned away")

@@ -5,7 +5,7 @@ one's *filter*, the summary of its content. Then the puppets become its *clients
 
   coordinator      tells each node that needs a new layer where to get it
   aggregator       collects the nodes' reports on the speed of a registry
-  holder of a tag  tells the nodes which digest a tag has, while the registry is down
+  holder of a tag  tells the nodes which digest a tag has and who may have it, while the registry is down
 
 A client's requests are signed in advance, and its *script* is the function that sends them. A client is *lost* if it
 gives up the mirror, for example after a timeout.

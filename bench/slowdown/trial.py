@@ -19,9 +19,11 @@ from bench.slowdown.cases import Case, Event, Pull
 from lab.kubernetes.cgroups import delegate
 from lab.nodes.cri import Call, Outcome
 from lab.nodes.herd import sent_bytes
+from lab.nodes.holders import wait_until_granted
 from lab.nodes.image import Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
+from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until
 
 _MB = 1_000_000
@@ -75,7 +77,10 @@ class Trial:
         """Give the holders the image, start the mirrors, and do the earlier pull and restarts of the case."""
         holders = [self._nodes[number] for number in self._case.holders]
         for node in holders:
-            node.pull(self._reference)
+            if any(event.action == "stop_registry" for event in self._case.events):
+                self._pull_with_grant(node)
+            else:
+                node.pull(self._reference)
 
         for node in self._nodes:
             node.rykte.options = ("--log-level", "info", *options)
@@ -128,6 +133,15 @@ class Trial:
                     outcomes[number] = self._nodes[number].try_pull(self._reference, timeouts_s[number])
         return attempts
 
+    def _pull_with_grant(self, holder: Node) -> None:
+        """Let the holder pull through its mirror, which thereby learns that other nodes may have the image too."""
+        self._lab.start_mirrors(holder.name)
+        holder.pull(self._reference)
+        wait_until_granted(self._image.digest, holder=holder)
+
+        # The grant stays in containerd. The mirror must forget the registry's speed, since the links have no limit yet.
+        holder.rykte.stop()
+
     def _pull_earlier_image(self) -> None:
         """Let the last node pull another image, from which the mirrors learn the registry's speed."""
         self._limit_links()
@@ -142,7 +156,7 @@ class Trial:
         for node in self._nodes:
             wait_until(
                 f"{node.name} knows the holders {holder_names}",
-                partial(node.rykte.holders, self._image.layers[-1].digest),
+                partial(node.rykte.holders, f"{REGISTRY}/{self._reference}"),
                 satisfies=holder_names.issubset,
                 timeout_s=15,
             )
