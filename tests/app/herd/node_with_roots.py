@@ -72,3 +72,6 @@ class DirectoryWithoutHolders:
 
     def candidates(self, _fingerprint: int) -> list[Member]:
         return []
+
+    def has_candidate(self, _fingerprint: int) -> bool:
+        return False
