@@ -327,6 +327,24 @@ def test_a_cache_is_named_beside_the_registry(page: Page) -> None:
     assert not page.browser.shows(note)
 
 
+def test_a_pull_with_only_its_manifests_from_the_registry_is_one_from_peers(page: Page) -> None:
+    fleet = fake_cluster(nodes=2)
+    mirror = fleet.mirrors[1]
+    pull = replace(mirror.state.finished[0], from_registry=2000, approvals=2000)
+    mirror.state = replace(mirror.state, finished=[pull])
+    page.serve(fleet)
+
+    page.open(f"pulls/{pull.id}", wait_for="100% of the bytes of the config and the layers came from peers")
+
+    assert page.browser.shows("The registry sent only manifests, to approve the pull.")
+
+
+def test_the_view_of_an_image_says_who_could_pull_it_in_an_outage(page: Page) -> None:
+    page.serve(fake_cluster(nodes=2))
+
+    page.open(f"images/{quote(IMAGE, safe='')}", wait_for="In an outage, no pod could pull it")
+
+
 def test_an_attempt_without_a_manifest_shows_its_reason_and_no_figures(page: Page) -> None:
     fleet = fake_cluster(nodes=2)
     mirror = fleet.mirrors[0]
