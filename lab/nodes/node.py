@@ -110,6 +110,11 @@ class Node:
             return len(api.content(Digest.parse(digest)).grants)
         return 0
 
+    def digest_of(self, full_name: str) -> str:
+        """Return the digest of the image with this name, which includes the registry. Raises `NotFound`."""
+        with closing(ContainerdApi(self.containerd.socket, "k8s.io")) as api:
+            return str(api.image(full_name).target.digest)
+
     def points_to(self, reference: str) -> str:
         """Return the digest to which `repository:tag` points in the node's containerd."""
         rows = self.containerd.ctr("images", "list", f"name=={REGISTRY}/{reference}").splitlines()[1:]

@@ -14,7 +14,7 @@ import json
 import re
 import socket
 import ssl
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from http.client import responses
 from itertools import count
@@ -25,7 +25,7 @@ from gevent import GreenletExit
 from gevent.event import Event
 from gevent.pywsgi import WSGIHandler, WSGIServer
 
-from lab.nodes.image import MANIFEST_TYPE, Document, Image
+from lab.nodes.image import MANIFEST_TYPE, Content, Document, Image
 from lab.nodes.lab import Lab
 from lab.nodes.upstream import LOGIN, REGISTRY
 from tests.integration.certificates import server_context
@@ -62,12 +62,17 @@ class Received:
     """A request to the registry."""
 
     client: str
+    client_port: int
     method: str
     path: str
     query: str
     headers: dict[str, str]
     body: bytes
     tls: str  # the version, the cipher and the client's certificate; empty for plain HTTP
+
+    @property
+    def is_head_for_digest(self) -> bool:
+        return self.method == "HEAD" and "/manifests/sha256:" in self.path
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +100,8 @@ class ScriptedRegistry:
         self.single_faults: dict[str, int] = {}
         #: The status for all requests with this `Authorization`, which is empty if they have none.
         self.login_faults: dict[str, int] = {}
+        #: The token for each secret that the token service accepts.
+        self.tokens = {LOGIN: "member"}
         #: The URL of its token service, if that is not its own.
         self.realm = ""
         #: Called for each request, which waits meanwhile.
@@ -125,28 +132,60 @@ class ScriptedRegistry:
     def __exit__(self, *_: object) -> None:
         self._server.stop(0)
 
-    def push(self, repository: str, seed: str = "", *, only_for: str = "") -> tuple[str, Image]:
+    def push(
+        self, repository: str, seed: str = "", *, only_for: str = "", layer_bytes: int = 1000
+    ) -> tuple[str, Image]:
         """Let the tag `main` mean a new image. Return its full name, and the image.
 
         With `only_for`, the tag means an index that lists the image for this architecture.
         """
-        image = Image.of(f"{self.port}-{repository}-{seed}", 1000)
+        image = Image.of(f"{self.port}-{repository}-{seed}", layer_bytes)
         for blob in (image.config, *image.layers):
-            self._store(f"{repository}/blobs", blob.digest, b"".join(blob.chunks()), "application/octet-stream")
-        top, media_type = image.manifest, MANIFEST_TYPE
-        self._store(f"{repository}/manifests", top.digest, top.content, media_type)
+            self.push_blob(repository, blob)
+        name = self.push_manifest(repository, image.manifest)
         if only_for:
-            child = {"mediaType": media_type, "digest": top.digest, "size": top.size}
-            child["platform"] = {"os": "linux", "architecture": only_for}
-            media_type = _INDEX_TYPE
-            top = Document(json.dumps({"schemaVersion": 2, "mediaType": media_type, "manifests": [child]}).encode())
-            self._store(f"{repository}/manifests", top.digest, top.content, media_type)
-        self._contents[f"/v2/{repository}/manifests/main"] = self._contents[f"/v2/{repository}/manifests/{top.digest}"]
-        return f"{self.name}/{repository}:main", image
+            self.push_index(repository, {only_for: image.manifest})
+        return name, image
+
+    def push_blob(self, repository: str, blob: Content) -> None:
+        self._store(f"{repository}/blobs", blob.digest, b"".join(blob.chunks()), "application/octet-stream")
+
+    def push_index(self, repository: str, manifests: Mapping[str, Document]) -> str:
+        """Like `push_manifest`, for an index that lists a manifest for each of these architectures."""
+        children = [
+            {
+                "mediaType": MANIFEST_TYPE,
+                "digest": manifest.digest,
+                "size": manifest.size,
+                "platform": {"os": "linux", "architecture": architecture},
+            }
+            for architecture, manifest in manifests.items()
+        ]
+        index = Document(json.dumps({"schemaVersion": 2, "mediaType": _INDEX_TYPE, "manifests": children}).encode())
+        return self.push_manifest(repository, index, _INDEX_TYPE)
+
+    def push_manifest(self, repository: str, manifest: Document, media_type: str = MANIFEST_TYPE) -> str:
+        """Let the tag `main` mean this manifest, even if the registry lacks what it lists. Return the full name."""
+        path = f"/v2/{repository}/manifests"
+        self._store(f"{repository}/manifests", manifest.digest, manifest.content, media_type)
+        self._contents[f"{path}/main"] = self._contents[f"{path}/{manifest.digest}"]
+        return f"{self.name}/{repository}:main"
 
     def digest_of(self, repository: str) -> str:
         """Return the digest that the tag `main` means."""
         return self._contents[f"/v2/{repository}/manifests/main"].headers["Docker-Content-Digest"]
+
+    def received_for_tags(self, *, since: int = 0) -> list[Received]:
+        """Return `received[since:]`, without the connections that begin by asking for a digest.
+
+        After a pull, some mirror asks in this way whether the image is public, at a time that a test can't know.
+        """
+        first_requests = {(request.client, request.client_port): request for request in reversed(self.received)}
+        return [
+            request
+            for request in self.received[since:]
+            if not first_requests[request.client, request.client_port].is_head_for_digest
+        ]
 
     def become_lazy(self) -> None:
         """Forget all blobs. Like Quay's proxy, get each back only when a manifest that lists it is downloaded."""
@@ -160,6 +199,7 @@ class ScriptedRegistry:
         headers = {name: value for name, value in environ.items() if name.startswith(("HTTP_", "CONTENT_"))}
         request = Received(
             client=environ["REMOTE_ADDR"],
+            client_port=int(environ["REMOTE_PORT"]),
             method=environ["REQUEST_METHOD"],
             path=environ["PATH_INFO"],
             query=environ["QUERY_STRING"],
@@ -197,10 +237,11 @@ class ScriptedRegistry:
             return _Reply(200, body=b'{"access_token": "member"}')
         if request.method == "POST":
             return _Reply(404)  # containerd then repeats the request as a GET with the login
-        if authorization not in ("", basic(LOGIN)):
-            return _Reply(401)
 
-        token = "member" if authorization else "guest"
+        token_by_authorization = {"": "guest"} | {basic(login): token for login, token in self.tokens.items()}
+        token = token_by_authorization.get(authorization)
+        if token is None:
+            return _Reply(401)
         return self._take_fault(request.path) or _Reply(200, body=json.dumps({"token": token}).encode())
 
     def _challenge(self, path: str, authorization: str) -> _Reply | None:

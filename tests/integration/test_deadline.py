@@ -13,7 +13,7 @@ from collections.abc import Iterator
 import pytest
 
 from lab.nodes.herd import sent_bytes
-from lab.nodes.holders import wait_until_known
+from lab.nodes.holders import wait_until_granted, wait_until_known
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.upstream import REGISTRY
@@ -35,6 +35,7 @@ def give_image_to_slow_holder(lab: Lab, repository: str, *, layers_mib: list[int
     image = Image.of(repository, *(size * MEBIBYTE for size in layers_mib))
     lab.upstream.push(image, repository, "v1")
     holder.pull(f"{repository}:v1")
+    wait_until_granted(image.digest, holder=holder)
     wait_until_known(f"{REGISTRY}/{repository}:v1", *image.digests, holder=holder, at=lab.nodes["n2"])
     holder.namespace.slow_down(megabit_per_s)
     return image

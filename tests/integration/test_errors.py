@@ -211,7 +211,7 @@ def test_containerd_is_never_redirected(shared_lab: Lab) -> None:
 
 
 def requests_from(node: Node, registry: ScriptedRegistry) -> list[Received]:
-    return [request for request in registry.received if request.client == node.namespace.address]
+    return [request for request in registry.received_for_tags() if request.client == node.namespace.address]
 
 
 def authorized_content_requests(requests: list[Received]) -> list[tuple[str, str]]:

@@ -300,7 +300,7 @@ def called_api_methods(node: Node) -> set[str]:
 
 
 def test_no_label_for_keeping_is_written_if_containerd_does_not_discard(lab: Lab) -> None:
-    """The mirror's only write there is the label `rykte.confirmed`, which is about tags and keeps no layer."""
+    """The mirror's only writes there are the labels of confirmations and grants, which keep no layer."""
     node = lab.nodes["plain"]
     reads = {"Info", "List", "ListResources", "ListStatuses", "Get", "Read", "Subscribe", "Version", "Plugins"}
 
@@ -313,7 +313,7 @@ def test_no_label_for_keeping_is_written_if_containerd_does_not_discard(lab: Lab
     assert "Info" in methods  # so the metrics do show the mirror's calls
     assert methods - reads <= {"Update"}
     our_labels = set(re.findall(r"rykte\.(\w+)", node.containerd.ctr("content", "list")))
-    assert our_labels <= {"confirmed"}
+    assert our_labels <= {"confirmed", "grant"}
     wait_for_store_status(node, kept_bytes=0, incomplete_images=0)
 
 

@@ -1,12 +1,12 @@
 """A pull must recover if another node has an image's manifest, but none of its layers.
 
 containerd asks the node's *mirror* (Rykte) before the registry, and the mirror fetches what it can from its *peers*,
-the other nodes. So here the manifest comes from a peer, and the layers must come from the registry.
+the other nodes. Here the layers must come from the registry.
 
-That fails if the registry is a *lazy cache*, like Quay's proxy, which fetches an image's layers only when it is
-asked for the manifest. If the manifest always came from the peer, the pull would never get its layers. So after a
-failed attempt, the mirror leaves the manifest to the registry. That must not break the pulls from a registry that is
-failing for other reasons.
+That registry is a *lazy cache*, like Quay's proxy, which fetches an image's layers only when it is asked for the
+manifest. Most pulls do ask it. But the manifest of a name in `--immutable-tags` comes from the peer, so that such a
+pull would never get its layers. After a failed attempt, the mirror therefore leaves the manifest to the registry. That
+must not break the pulls from a registry that is failing for other reasons.
 
 The lab has two running nodes: `holder` is the peer, and `node` pulls. A registry's `faults` give the error status
 for each path that matches a pattern. A pull's `image_id` is the digest of the image's config.
@@ -26,10 +26,15 @@ from lab.waiting import wait_until
 from tests.integration.chart_nodes import chart_lab, finished_pulls, install_mirrors, pull_and_share, try_pull
 from tests.integration.scripted import ScriptedRegistry
 
+#: The tags and digests of this repository are in `--immutable-tags`.
+IMMUTABLE = "private-immutable"
+
 
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
     with chart_lab(release, ("holder", "node")) as lab:
+        for node in lab.nodes.values():
+            node.rykte.options += ("--immutable-tags", f"/{IMMUTABLE}")
         install_mirrors(lab)
         yield lab
 
@@ -54,15 +59,27 @@ def fail_first_attempt(node: Node, name: str, image: Image) -> None:
 
 
 @pytest.mark.parametrize("by_tag", [False, True], ids=["by digest", "by tag"])
+def test_the_first_attempt_works_for_an_ordinary_name(shared_lab: Lab, by_tag: bool) -> None:
+    with ScriptedRegistry(shared_lab) as registry:
+        tag, image = registry.push("private")
+        share_without_layers(shared_lab, tag, image)
+        registry.become_lazy()
+
+        outcome = try_pull(shared_lab.nodes["node"], tag if by_tag else f"{registry.name}/private@{image.digest}")
+
+    assert outcome.image_id == image.config.digest
+
+
+@pytest.mark.parametrize("by_tag", [False, True], ids=["by digest", "by tag"])
 @pytest.mark.parametrize("has_index", [False, True], ids=["manifest", "index"])
 def test_the_second_attempt_works(shared_lab: Lab, by_tag: bool, has_index: bool) -> None:
     """At the second attempt, the lazy cache gets the request for the manifest, and so fetches the layers."""
     node = shared_lab.nodes["node"]
     architecture = own_platform().partition("/")[2]
     with ScriptedRegistry(shared_lab) as registry:
-        tag, image = registry.push("private", only_for=architecture if has_index else "")
+        tag, image = registry.push(IMMUTABLE, only_for=architecture if has_index else "")
         share_without_layers(shared_lab, tag, image)
-        name = tag if by_tag else f"{registry.name}/private@{registry.digest_of('private')}"
+        name = tag if by_tag else f"{registry.name}/{IMMUTABLE}@{registry.digest_of(IMMUTABLE)}"
         registry.become_lazy()
 
         fail_first_attempt(node, name, image)
@@ -75,9 +92,9 @@ def test_the_peer_still_sends_a_manifest_that_the_registry_refuses(shared_lab: L
     """The second attempt asks the registry first. After its 429, containerd returns to the mirror."""
     node = shared_lab.nodes["node"]
     with ScriptedRegistry(shared_lab) as registry:
-        tag, image = registry.push("private")
+        tag, image = registry.push(IMMUTABLE)
         share_without_layers(shared_lab, tag, image)
-        name = f"{registry.name}/private@{image.digest}"
+        name = f"{registry.name}/{IMMUTABLE}@{image.digest}"
         registry.faults = {"/blobs/": 503}
         fail_first_attempt(node, name, image)
 
@@ -94,9 +111,9 @@ def test_the_peer_still_sends_a_manifest_that_the_registry_refuses(shared_lab: L
 def test_the_second_attempt_needs_no_registry_if_a_peer_has_the_layers_by_then(shared_lab: Lab, status: int) -> None:
     holder, node = shared_lab.nodes.values()
     with ScriptedRegistry(shared_lab) as registry:
-        tag, image = registry.push("private")
+        tag, image = registry.push(IMMUTABLE)
         share_without_layers(shared_lab, tag, image)
-        name = f"{registry.name}/private@{image.digest}"
+        name = f"{registry.name}/{IMMUTABLE}@{image.digest}"
         registry.faults = {"/blobs/": status}
         fail_first_attempt(node, name, image)
 

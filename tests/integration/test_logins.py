@@ -6,7 +6,8 @@ whether it is down, the mirror runs a *check*: it lets containerd repeat the req
 
 A private registry may answer a check with 401, and fail only *behind the login*: with 503 for a client that has
 logged in. To see that outage, the mirror needs the pod's secret. So it demands a login itself, and containerd sends
-it the secret, unencrypted but on loopback.
+it the secret, unencrypted but on loopback. It does the same when a pull downloads a manifest, so that the secret earns
+a *grant*: in an outage, a pod gets a private image only with a secret that has pulled it before.
 
 In each test, `move_tag` leaves the node `holder` with the *old* image of a tag and the registry with a *new* one,
 and `node` pulls, by default with the right secret `LOGIN`. The old image is right only in an outage, or at the
@@ -85,13 +86,14 @@ _MAX_PACKET_BYTES = 128 << 10
 @pytest.fixture(scope="module")
 def shared_lab(release: Release) -> Iterator[Lab]:
     with chart_lab(release, ("holder", "node")) as lab:
-        configure_login(lab.nodes["node"], release, registry=f"{HOST}:{_NODE_LOGIN_PORT}")
+        for node in lab.nodes.values():
+            configure_login(node, release, registry=f"{HOST}:{_NODE_LOGIN_PORT}")
         install_mirrors(lab)
         yield lab
 
 
 def write_hosts_toml(lab: Lab, registry: ScriptedRegistry, template: str) -> None:
-    """Give the registry a hosts.toml on all nodes, which does not name the mirror yet."""
+    """Give the registry a hosts.toml on all nodes, to which the caller must add the mirror."""
     text = template.format(registry=registry.name, ca=lab.directory / f"{UNTRUSTED}.crt")
     for node in lab.nodes.values():
         directory = node.containerd.certs_dir / registry.name
@@ -135,6 +137,8 @@ class Incident:
     gets_with_containerd_1: Sequence[str] = ()
     #: The pod's pull secrets, which the kubelet tries in turn.
     secrets: Sequence[str] = (LOGIN,)
+    #: The secret with which the holder has pulled the old image.
+    held_with: str = LOGIN
     login_faults: Mapping[str, int] = field(default_factory=dict)
     #: The status for the next request whose path matches the pattern.
     single_faults: Mapping[str, int] = field(default_factory=dict)
@@ -147,14 +151,21 @@ class Incident:
 _OUTAGES_BEHIND_THE_LOGIN = {
     "token": Incident("private", login_faults={MEMBER: 503}, gets=["old"]),
     "basic": Incident("basic", login_faults={basic(LOGIN): 500}, gets=["old"]),
-    "identity token": Incident("private", login_faults={MEMBER: 503}, secrets=[IDENTITY_TOKEN], gets=["old"]),
+    "identity token": Incident(
+        "private", login_faults={MEMBER: 503}, secrets=[IDENTITY_TOKEN], held_with=IDENTITY_TOKEN, gets=["old"]
+    ),
     "second secret": Incident("private", login_faults={MEMBER: 502}, secrets=[WRONG, LOGIN], gets=["old"]),
     "dead cache": Incident(
         "private", login_faults={MEMBER: 503}, hosts_toml=_DEAD_CACHE, gets=["old"], gets_with_containerd_1=["error"]
     ),
     "own CA": Incident("private", login_faults={MEMBER: 503}, hosts_toml=_OWN_CA, certificate=UNTRUSTED, gets=["old"]),
     "the node's login": Incident(
-        "basic", login_faults={basic(LOGIN): 500}, secrets=[NO_SECRET], port=_NODE_LOGIN_PORT, gets=["old"]
+        "basic",
+        login_faults={basic(LOGIN): 500},
+        secrets=[NO_SECRET],
+        held_with=NO_SECRET,
+        port=_NODE_LOGIN_PORT,
+        gets=["old"],
     ),
 }
 #: The registry works, but refuses the secret, lacks the tag or limits the rate. No attempt may get the holder's image.
@@ -166,12 +177,13 @@ _FAULTS_THAT_ARE_NO_OUTAGE = {
         "private", login_faults={basic(WRONG): 500}, secrets=[WRONG, LOGIN], gets=["new"]
     ),
 }
-#: With `--stale-tags`, the retry of a failed pull gets the holder's image, unless the registry has refused the secret.
+#: With `--stale-tags`, the retry of a failed pull gets the holder's image, if its secret has a grant, and the
+#: registry has not refused that secret.
 _FAULTS_WITH_STALE_TAGS = {
     "stale, deleted tag": Incident(_STALE_WITH_TOKEN, login_faults={MEMBER: 404}, gets=["error", "old"]),
     "stale, rate limit": Incident(_STALE_WITH_TOKEN, login_faults={MEMBER: 429}, gets=["error", "old"]),
     "stale, no login works": Incident(_STALE_WITH_TOKEN, login_faults={basic(LOGIN): 500}, gets=["error", "old"]),
-    "stale, no secret": Incident(_STALE_WITH_BASIC, secrets=[NO_SECRET], gets=["error", "old"]),
+    "stale, no secret": Incident(_STALE_WITH_BASIC, secrets=[NO_SECRET], gets=["error", "error"]),
     "stale, revoked secret": Incident(_STALE_WITH_TOKEN, secrets=[WRONG], gets=["error", "error"]),
     "stale, revoked secret, guests get 404": Incident(
         _STALE_WITH_TOKEN, login_faults={GUEST: 404}, secrets=[WRONG], gets=["error", "error"]
@@ -192,6 +204,7 @@ _OUTAGES_WITHOUT_TLS = {
         "public",
         login_faults={"": 503},
         secrets=[NO_SECRET],
+        held_with=NO_SECRET,
         hosts_toml=hosts_toml,
         certificate=None,
         gets=["old"],
@@ -213,13 +226,14 @@ def test_incidents(shared_lab: Lab, release: Release) -> None:
             write_hosts_toml(shared_lab, registries[label], incident.hosts_toml)
         has_own_result = incident.gets_with_containerd_1 and is_containerd_1(release)
         expected[label] = incident.gets_with_containerd_1 if has_own_result else incident.gets
-    node.rykte.add_to_containerd("_default")  # this also adds the mirror to the files that exist
+    for each in holder, node:
+        each.rykte.add_to_containerd("_default")  # this also adds the mirror to the files that exist
     results: dict[str, list[str]] = {label: [] for label in INCIDENTS}
 
     def start_pod_during_incident(label: str) -> None:
         incident = INCIDENTS[label]
         with registries[label] as registry:
-            name, result_by_id = move_tag(registry, incident.repository, holder, node)
+            name, result_by_id = move_tag(registry, incident.repository, holder, node, login=incident.held_with)
             registry.login_faults |= incident.login_faults
             registry.single_faults |= incident.single_faults
             for attempt in range(len(incident.gets)):
@@ -329,26 +343,43 @@ def test_a_pull_gets_its_layers_from_a_peer_if_the_mirror_restarts_after_the_log
 # gone to the node's own mirror. On any other interface, it would be a leak.
 
 
-@pytest.mark.parametrize("repository", ["private", _STALE_WITH_BASIC])
-def test_a_healthy_pull_shows_no_secret(shared_lab: Lab, repository: str) -> None:
-    """The mirror gets the secret only after a request has failed, even if a peer has the tag."""
-    holder, node = shared_lab.nodes.values()
+def test_a_healthy_pull_shows_its_secret_only_if_it_downloads_a_manifest(shared_lab: Lab) -> None:
+    node = shared_lab.nodes["node"]
     with ScriptedRegistry(shared_lab) as registry:
-        name, result_by_id = move_tag(registry, repository, holder, node)
+        name, _ = registry.push("private")
 
-        with sniffing_for_secret(node, LOGIN) as interfaces_while_healthy:
-            assert result_by_id[try_pull(node, name).image_id] == "new"
-        registry.single_faults |= _ONE_503_FOR_THE_TAG
-        with sniffing_for_secret(node, LOGIN) as interfaces_after_a_failure:
-            assert result_by_id[try_pull(node, name).image_id] == "new"
+        with sniffing_for_secret(node, LOGIN) as at_the_download:
+            assert try_pull(node, name).ok
+        with sniffing_for_secret(node, LOGIN) as with_the_image:
+            assert try_pull(node, name).ok
 
-    assert interfaces_while_healthy == set()
-    assert interfaces_after_a_failure == {"lo"}
+    assert at_the_download == {"lo"}
+    assert with_the_image == set()
+
+
+def test_without_check_with_secret_no_pull_shows_its_secret(shared_lab: Lab) -> None:
+    holder, node = shared_lab.nodes.values()
+    usual_options = node.rykte.options
+    node.rykte.stop()
+    node.rykte.options += ("--check-with-secret", "false")
+    try:
+        shared_lab.start_mirrors()
+        with ScriptedRegistry(shared_lab) as registry, sniffing_for_secret(node, LOGIN) as interfaces:
+            name, result_by_id = move_tag(registry, "private", holder, node)
+            registry.single_faults |= _ONE_503_FOR_THE_TAG
+            outcome = try_pull(node, name)
+    finally:
+        node.rykte.stop()
+        node.rykte.options = usual_options
+        shared_lab.start_mirrors()
+
+    assert result_by_id[outcome.image_id] == "new"
+    assert interfaces == set()
 
 
 @dataclass(frozen=True, kw_only=True)
 class Route:
-    """How a node reaches its mirror and the registry, and whether the mirror then asks for the pod's secret."""
+    """How a node reaches its mirror and the registry, and whether the mirror asks for a secret to check with it."""
 
     hosts_toml: str = "[host]\n"
     certificate: str = TRUSTED
@@ -374,12 +405,13 @@ ROUTES = {
 
 @pytest.mark.parametrize("route", ROUTES.values(), ids=list(ROUTES))
 def test_no_secret_leaves_without_tls(shared_lab: Lab, release: Release, route: Route) -> None:
-    """A refused secret is unencrypted at most on loopback, also if an impostor without TLS has the registry's port."""
+    """A secret is unencrypted at most on loopback, also if an impostor without TLS has the registry's port."""
     holder, node = shared_lab.nodes.values()
     registry = ScriptedRegistry(shared_lab, route.certificate)
     write_hosts_toml(shared_lab, registry, route.hosts_toml)
     if route.is_directory_shared:
         (node.containerd.certs_dir / "other.test").symlink_to(registry.name)
+    holder.rykte.add_to_containerd("_default")
     address = shared_lab.nodes[route.mirror_node].namespace.address if route.mirror_node else "127.0.0.1"
     mirror_url = f"http://{address}:{REGISTRY_PORT}"
     node.rykte.mirror_add("--mirror", mirror_url, "--key-file", shared_lab.key_file, registry="_default")
@@ -389,6 +421,8 @@ def test_no_secret_leaves_without_tls(shared_lab: Lab, release: Release, route: 
             with registry:
                 name, _ = move_tag(registry, "basic", holder, node)
                 assert not try_pull(node, name, WRONG).ok
+                with sniffing_for_secret(node, LOGIN) as at_the_download:
+                    assert try_pull(node, name, LOGIN).ok
             with ScriptedRegistry(shared_lab, certificate=None, port=registry.port) as impostor:
                 assert not try_pull(node, name, WRONG).ok
     finally:
@@ -397,6 +431,7 @@ def test_no_secret_leaves_without_tls(shared_lab: Lab, release: Release, route: 
     can_check = not (route.needs_containerd_2 and is_containerd_1(release))
     assert at_the_node == ({"lo"} if route.asks_for_secret and can_check else set())
     assert at_the_peer == set()
+    assert at_the_download == (set() if route.mirror_node else {"lo"})
     password = WRONG.partition(":")[2]
     for text in str(impostor.received), node.rykte.process.log.read_text(), str(node.rykte.api("pulls")):
         assert password not in text

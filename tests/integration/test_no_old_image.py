@@ -254,9 +254,3 @@ def test_a_strict_registry_sees_each_pull(shared_lab: Lab) -> None:
             assert "GET blobs" not in requests_while_allowed, name
 
         at_once(run_case, range(len(cases)))
-
-        # For comparison: if a repository is not strict, the mirror's own address does lead past the registry.
-        name, image = registry.push("private-lenient")
-        pull_and_share(holder, name, image, with_node=node)
-        registry.faults["/manifests/"] = _BLOCKED
-        assert try_pull(node, f"{via_mirror_address}/private-lenient@{image.digest}").image_id == image.config.digest

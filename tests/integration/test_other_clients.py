@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.mirror_pair import EXCLUDED, FIXED, IMAGES, MIRROR, MOVING, PRIVATE, MirrorPair
+from tests.integration.scripted import basic
 
 
 def by_digest(name: str, *, digest_of: str = "") -> str:
@@ -84,7 +85,7 @@ def test_the_path_opens_no_other_way(mirror_pair: MirrorPair, name: str, reason:
     """The rules for tags, `--strict-registry` and `--registry-filter` also apply to a registry in the path."""
     repository, _, reference = name.partition("@" if "@" in name else ":")
 
-    answer = mirror_pair.holder.get(f"/v2/{repository}/manifests/{reference}", f"Bearer {mirror_pair.password}")
+    answer = mirror_pair.holder.get(f"/v2/{repository}/manifests/{reference}", basic(f"anybody:{mirror_pair.password}"))
 
     assert answer.status == 404
     assert reason in answer.body.decode()

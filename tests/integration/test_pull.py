@@ -88,7 +88,7 @@ def test_a_removed_image_is_no_longer_served_or_announced(lab: Lab):
     node = lab.nodes["n1"]
     others = lab.nodes_except(node)
     image = Image.of("removed", 1000, MEBIBYTE)
-    advertised = f"{REGISTRY}/team/removed:v1", *image.digests
+    advertised = f"{REGISTRY}/team/removed:v1", *(f"{REGISTRY}/team/removed@{digest}" for digest in image.digests)
 
     def status_of(reference: str) -> int:
         kind = "manifests" if reference in ("v1", image.digest) else "blobs"
@@ -229,7 +229,9 @@ def test_other_nodes_find_a_downloaded_layer_while_its_pull_still_runs(lab: Lab)
     with lab.upstream.delaying_responses(node.namespace, delay_s=delay_s, path=delayed_layer.digest):
         call = node.start_pull("team/landing:v1")
         try:
-            wait_until_known(quick_layer.digest, holder=node, at=lab.nodes_except(node))
+            for other in lab.nodes_except(node):
+                status = partial(other.rykte.status_of, f"team/landing/blobs/{quick_layer.digest}")
+                wait_until_equal(f"the status for the layer at {other.name}", status, 200)
             assert not node.has_file(delayed_layer.digest)
         finally:
             call.cancel()

@@ -189,9 +189,7 @@ def pull_uncached_layer(lab: Lab, node: Node, tag: str) -> tuple[Path, str, byte
 
     # The mirror reads a layer once to verify it. Don't wait for that by GET: the kernel can keep the pages that
     # sendfile has used, even after the connection has ended.
-    wait_until_equal(
-        "the status for the layer", lambda: node.rykte.status_of(url_path), 200, timeout_s=20
-    )
+    wait_until_equal("the status for the layer", lambda: node.rykte.status_of(url_path), 200, timeout_s=20)
     evict_from_page_cache(file)
     return file, url_path, content
 

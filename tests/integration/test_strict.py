@@ -1,9 +1,9 @@
 """A strict registry decides each pull itself, and other nodes send only the config and the layers.
 
 containerd asks the node's *mirror* (Rykte) before the registry, and the mirror fetches content from its *peers*, the
-other nodes. So a tenant who knows the digest of a private image could get it without a pull secret.
+other nodes. In an outage, or for an immutable tag, a pod can thus get an image that the registry would refuse by now.
 `--strict-registry` prevents that: for such a name, the mirrors neither resolve tags nor serve manifests. Each pull
-then has to ask the registry, which can refuse a wrong secret or a blocked image.
+then has to ask the registry, which can refuse a revoked secret or a blocked image.
 
 The lab has three nodes with real containerds. The repository `STRICT` is in `--strict-registry`, and `PUBLIC` is
 not. The *holder* is the node that pulls an image first. The registry needs no login, except inside `requiring_login`
@@ -18,7 +18,7 @@ from itertools import product
 import pytest
 
 from lab.nodes.containerd import Release
-from lab.nodes.holders import wait_until_known, wait_until_served
+from lab.nodes.holders import wait_until_granted, wait_until_known, wait_until_served
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
@@ -106,6 +106,7 @@ def test_an_outage(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     public = push_image(shared_lab, PUBLIC, seed="outage", tag="outage")
     holder.pull(f"{STRICT}:outage")
     holder.pull(f"{PUBLIC}:outage")
+    wait_until_granted(public.digest, holder=holder)
     wait_until_served(f"{PUBLIC}:outage", *public.digests, strict.layers[0].digest, holder=holder, at=[first, second])
 
     shared_lab.upstream.process.stop()

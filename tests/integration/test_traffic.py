@@ -21,7 +21,7 @@ import pytest
 from lab.nodes.containerd import DEFAULT_RELEASE, Release
 from lab.nodes.cri import Call
 from lab.nodes.herd import pull_everywhere
-from lab.nodes.holders import wait_until_served
+from lab.nodes.holders import wait_until_granted, wait_until_served
 from lab.nodes.http import ask
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.interception import Fault
@@ -183,7 +183,7 @@ def test_all_reports_agree_with_the_lab_after_each_kind_of_pull(shared_lab: Lab)
     swallowed_bytes = traffic_in_metrics(lab)["to_peers"] - bytes_sent_on_links(lab)
 
     # A miss on the first node, and then a hit on the second.
-    push_v1(lab, "app", layer_mebibytes=[32, 8])
+    app = push_v1(lab, "app", layer_mebibytes=[32, 8])
     first.pull("app:v1")
     wait_until_tag_is_served("app", holders=[first], at=second)
     second.pull("app:v1")
@@ -195,6 +195,7 @@ def test_all_reports_agree_with_the_lab_after_each_kind_of_pull(shared_lab: Lab)
     shared = {node: wait_for_logged_pull(node, "shared", mebibytes=20) for node in lab.nodes.values()}
 
     # An outage, in which the eastern node pulls from the west.
+    wait_until_granted(app.digest, holder=first)
     wait_until_tag_is_served("app", holders=[first, second], at=eastern)
     wait_until_equal(
         "the registry's state at n3",
@@ -209,7 +210,7 @@ def test_all_reports_agree_with_the_lab_after_each_kind_of_pull(shared_lab: Lab)
     assert miss.from_peers == 0
     # The reason `first` says that no node had the content yet.
     assert "first" in miss.fallback_reasons
-    assert hit.from_registry == 0
+    assert hit.from_registry == app.manifest.size  # by which the registry approves the pull
     assert outage.from_registry == 0
     assert eastern.rykte.read_metric("rykte_registry_down", registry=REGISTRY) == 1
 

@@ -182,10 +182,12 @@ def record_pull_and_checks(
         timeout_s=20,
     )
 
-    registry.received.clear()
+    earlier_count = len(registry.received)
     registry.single_faults[f"/{repository}/manifests/main"] = 503
     assert try_pull(node, name, login).ok, name
-    requests = [request for request in registry.received if f"/{repository}" in request.path]
+    requests = [
+        request for request in registry.received_for_tags(since=earlier_count) if f"/{repository}" in request.path
+    ]
 
     # The pull, the checks, and the pull's repetition follow each other. Each ends with a HEAD that has the full login.
     # So the first such HEAD ends the pull, the last one the repetition, and the last but one the checks.

@@ -27,6 +27,12 @@ def test_serve_reports_all_mistakes_in_flags_and_variables_at_once() -> None:
     ]
 
 
+def test_serve_refuses_a_pattern_that_would_open_every_image() -> None:
+    error = error_text(run_rykte("serve", "--open", "--immutable-tags", "v*"), exit_code=2)
+
+    assert "--immutable-tags 'v*' matches every" in error
+
+
 @pytest.mark.parametrize(
     "arguments",
     [
