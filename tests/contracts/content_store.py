@@ -377,7 +377,7 @@ class ContentStoreSuite:
         with pytest.raises(NotFound):
             started.store.stat(absent.digest)
 
-    def test_a_platform_that_arrives_later_belongs_to_the_image(
+    def test_a_platform_that_arrives_later_belongs_to_the_image_when_that_is_stored_again(
         self, started: StoreHarness, watcher: RecordingWatcher
     ) -> None:
         first = build_image([b"here"])
@@ -389,8 +389,12 @@ class ContentStoreSuite:
 
         _put_blobs(started, *later.blobs.values())
         watcher.wait_for_blobs(*later.blobs)
+        started.put_name(_IMAGE_NAME, index.target)  # as a pull of that platform does at its end
 
-        assert started.store.inventory.repositories(later.layers[0].digest) == {_REPOSITORY}
+        inventory = started.store.inventory
+        watcher.wait(
+            lambda: inventory.repositories(later.layers[0].digest) == {_REPOSITORY}, what="it has a repository"
+        )
 
     def test_a_lazily_pulled_image_is_served_as_far_as_it_exists(
         self, started: StoreHarness, watcher: RecordingWatcher

@@ -19,7 +19,6 @@ from app.access.access import Access
 from app.access.headers import ASSIGNED_CHILD
 from app.access.key_file import read_http_keys
 from lab.nodes.herd import pull_everywhere
-from lab.nodes.holders import wait_until_known
 from lab.nodes.http import ask
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
@@ -64,7 +63,12 @@ def test_a_mirror_reveals_nothing_of_an_excluded_registrys_image(lab: Lab) -> No
     image = Image.of("excluded", 1000, *[6 * MEBIBYTE] * 4)
     lab.upstream.push(image, "team/secret", "v1")
     peer.pull("team/secret:v1")
-    wait_until_known(*image.digests, holder=peer, at=node)
+    # The node tells nothing about the holders of an excluded image, so only the size of the filter shows what it knows.
+    wait_until(
+        "the node has the peer's keys",
+        lambda: [member["keys"] or 0 for member in node.rykte.api("members")["members"] if member["node"] == peer.name],
+        satisfies=lambda key_counts: max(key_counts) >= len(image.digests),
+    )
 
     # A proxy in front of the peer's mirror records the head of each request that the node sends there.
     with RequestRecorder(lab, peer.namespace, RECORDER_PORT, to_port=REGISTRY_PORT) as recorder:
