@@ -54,6 +54,8 @@ _SAMPLE_COUNT = 20
 _SAMPLES_PER_READING = 5
 #: The share of the pulls before which a new image is pushed.
 _NEW_IMAGE_PROBABILITY = 0.25
+#: The share of the pulls that name the image by its digest, and not by its tag.
+_BY_DIGEST_PROBABILITY = 0.3
 _LAYERS_PER_IMAGE = 4
 _LAYER_SIZES = (1000, 100_000, MEBIBYTE, 5 * MEBIBYTE, 20 * MEBIBYTE)
 _PAUSE_BETWEEN_STEPS_RANGE_S = (0.05, 0.4)
@@ -85,7 +87,7 @@ class Soak:
     def __init__(self, lab: Lab, seed: int) -> None:
         self._lab = lab
         self._rng = random.Random(seed)
-        self._current_images: list[tuple[str, Image]] = []
+        self._current_images: list[tuple[str, Image]] = []  # each with its repository
         self._old_images: list[tuple[str, Image]] = []  # images that get no new pulls, and are not deleted yet
         self._running_pulls: list[RunningPull] = []
         self._outages: list[Outage] = []
@@ -160,7 +162,9 @@ class Soak:
         node = self._rng.choice([node for node in self._lab.nodes.values() if not self._is_cut_off(node)])
         if not self._current_images or self._rng.random() < _NEW_IMAGE_PROBABILITY:
             self._push_image()
-        reference, image = self._rng.choice(self._current_images)
+        repository, image = self._rng.choice(self._current_images)
+        is_by_digest = self._rng.random() < _BY_DIGEST_PROBABILITY
+        reference = f"{repository}@{image.digest}" if is_by_digest else f"{repository}:v1"
         self._running_pulls.append(RunningPull(node, image, reference, node.start_pull(reference, timeout_s=60)))
         self.step_counts["pull"] += 1
 
@@ -170,19 +174,19 @@ class Soak:
         image = Image.of(f"soak-{self._push_count}", *sizes)
         repository = f"soak/{self._push_count}"
         self._lab.upstream.push(image, repository, "v1")
-        self._current_images.append((f"{repository}:v1", image))
+        self._current_images.append((repository, image))
         self._old_images += self._current_images[:-_CURRENT_IMAGE_COUNT]
         del self._current_images[:-_CURRENT_IMAGE_COUNT]
         self.step_counts["push"] += 1
 
     def _delete_old_images(self) -> None:
         """Delete the old images everywhere. Otherwise, an hour would take more than 100 GB of disk space."""
-        for reference, image in self._old_images[:]:
+        for repository, image in self._old_images[:]:
             if all(running.image is not image for running in self._running_pulls):
                 for node in self._lab.nodes.values():
-                    node.remove(reference)
+                    node.remove(f"{repository}@{image.digest}")
                 self._lab.upstream.free_disk_space_of(image)
-                self._old_images.remove((reference, image))
+                self._old_images.remove((repository, image))
 
     def _collect_pulls(self, *, wait: bool) -> None:
         for running in list(self._running_pulls):
@@ -198,8 +202,8 @@ class Soak:
         idle = [node for node in self._lab.nodes.values() if self._is_idle(node)]
         if idle and self._current_images:
             node = self._rng.choice(idle)
-            reference, _ = self._rng.choice(self._current_images)
-            node.remove(reference)
+            repository, image = self._rng.choice(self._current_images)
+            node.remove(f"{repository}@{image.digest}")  # a pull by tag stores this name too
             self.step_counts["remove"] += 1
 
     # -- what breaks --------------------------------------------------------------

@@ -47,6 +47,7 @@ def bad_response(kind: str, value: float = 0, *, method: str = "GET", path: str 
 
 
 def wrong_byte_in_manifest(trial: Trial) -> Outcome:
+    trial.stop_registry()  # a working registry sends the manifest itself
     trial.break_first_asked_holder("flip", _OFFSET_IN_SMALL_BLOB, path=trial.image.manifest.digest)
     return trial.pull()
 

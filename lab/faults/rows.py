@@ -2,7 +2,8 @@
 
 Each node runs a containerd and a *mirror* (Rykte). By default, two nodes, the *holders* or *peers*, have an image with
 a small and a large layer. A third node, the *puller*, pulls it while the row's action breaks something. That pull must
-get the right bytes at the first attempt and without the registry, unless the row says otherwise. For example,
+get the right bytes at the first attempt and the config and the layers from peers, unless the row says otherwise.
+For example,
 
     Row("short-body-only-holder", bad_response("end", MID_LAYER_OFFSET), holders=1, may_use_registry=True)
 
@@ -57,7 +58,7 @@ class Row:
     #: Slows the registry down, so that the deadline lets slow peers deliver.
     registry_megabit_per_s: int | None = None
 
-    #: Whether the puller may get bytes from the registry.
+    #: Whether the puller may get more than the manifest from the registry.
     may_use_registry: bool = False
     #: Whether the first pull may fail. The second must then succeed.
     may_retry: bool = False

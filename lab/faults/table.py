@@ -2,6 +2,7 @@
 
 A *row* is one way to break a pull, together with what may then happen (`rows.py`). Its result is good if the pull
 succeeds, containerd has the right bytes, and the registry ("upstream") has sent none of them unless the row allows it.
+The manifest does not count, since a working registry approves each pull by sending it.
 """
 
 from collections.abc import Iterable
@@ -75,17 +76,17 @@ def run_row(lab: Lab, row: Row, *, with_registry: bool = True) -> Result:
             outcome="pulled" if pull_outcome.ok else "failed",
             error_message=pull_outcome.message,
             seconds=pull_outcome.seconds,
-            bytes_from_registry=_bytes_sent_to(trial.puller, new_requests),
+            bytes_from_registry=_blob_bytes_sent_to(trial.puller, new_requests),
             is_image_intact=pull_outcome.ok and trial.puller.has_whole(trial.image),
         )
     finally:
         trial.clean_up()
 
 
-def _bytes_sent_to(node: Node, requests: Iterable[Request]) -> int:
+def _blob_bytes_sent_to(node: Node, requests: Iterable[Request]) -> int:
     # The registry logs a size for HEAD too, although it sends no body.
-    with_body = [request for request in requests if request.method != "HEAD"]
-    return sum(request.sent_bytes for request in with_body if request.client == node.namespace.address)
+    downloads = [request for request in requests if request.method != "HEAD" and "/blobs/" in request.path]
+    return sum(request.sent_bytes for request in downloads if request.client == node.namespace.address)
 
 
 def format_table(results: Iterable[Result]) -> str:
