@@ -2,7 +2,7 @@
 
 import structlog
 
-from app.pulls.record import Origin, Pull, PullState
+from app.pulls.record import FallbackReason, Origin, Pull, PullState
 from app.telemetry.metrics import Metrics
 
 log = structlog.get_logger()
@@ -25,6 +25,7 @@ def _log_pull(pull: Pull, seconds: float) -> None:
     parts = pull.parts.values()
     lost_peers = {f"{lost.node}:{lost.reason}" for part in parts for lost in part.losses}
     fallback_reasons = {part.fallback_reason for part in parts if part.fallback_reason and part.from_registry}
+    fallback_reasons.discard(FallbackReason.APPROVAL)  # nearly every pull has it, and no peer could have helped
     optional_fields = {
         "problem": pull.problem,
         "slowest_peer": pull.slowest_peer,
