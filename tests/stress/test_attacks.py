@@ -75,13 +75,13 @@ class AttackedMirror:
         attack.start("nice", "-n", "19")  # other tests run at the same time
         return attack
 
-    def status_for_containerd(self, method: str, path: str) -> int:
-        return self._request_status(LOOPBACK, REGISTRY_PORT, method, path, self._containerd_headers)
+    def status_for_containerd(self, path: str, **headers: str) -> int:
+        return self._request_status(LOOPBACK, REGISTRY_PORT, path, self._containerd_headers | headers)
 
     def status_for_kubelet(self, path: str) -> int:
-        return self._request_status(NODE_ADDRESS, METRICS_PORT, "GET", path, headers={})
+        return self._request_status(NODE_ADDRESS, METRICS_PORT, path, headers={})
 
-    def _request_status(self, host: str, port: int, method: str, path: str, headers: dict[str, str]) -> int:
+    def _request_status(self, host: str, port: int, path: str, headers: dict[str, str]) -> int:
         """Send a request from the node, and return the status of the response.
 
         On a busy machine, this process may stall between connecting and sending. The mirror then rightly takes it for
@@ -92,7 +92,7 @@ class AttackedMirror:
                 began_at = time.monotonic()
                 connection.sock = self.node.connect(port, host, timeout_s=30)
                 with suppress(ConnectionError):  # if the attempt counts, `getresponse` fails too
-                    connection.request(method, path, headers=headers)
+                    connection.request("GET", path, headers=headers)
 
                 if time.monotonic() - began_at < MAX_SEND_DELAY_S:
                     response = connection.getresponse()
@@ -114,8 +114,8 @@ def assert_node_is_served_during(attack: Process, mirror: AttackedMirror) -> Non
     """Check that all requests of containerd and all health checks succeed, until the attack ends."""
     try:
         while attack.is_running():
-            assert mirror.status_for_containerd("GET", SMALL_BLOB) == 200
-            assert mirror.status_for_containerd("HEAD", LARGE_BLOB) == 200
+            assert mirror.status_for_containerd(SMALL_BLOB) == 200
+            assert mirror.status_for_containerd(LARGE_BLOB, Range="bytes=0-999") == 206
             assert mirror.status_for_kubelet("/livez") == 200
             time.sleep(PAUSE_S)
         assert "attack finished" in attack.tail(), "the attacker has crashed"

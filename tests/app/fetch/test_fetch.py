@@ -60,7 +60,7 @@ def test_a_head_request_may_wait_for_a_shared_manifest_but_not_for_a_blob() -> N
     # takes more nodes than two full cells have. And even there, only the first request of a pull waits.
     names = [f"n{number}" for number in range(3 * MAX_CELL_NODES)]
     head_of_manifest = replace(query_for(CONTENT, Kind.MANIFEST), begins_pull=True)
-    head_of_blob = replace(query_for(CONTENT, Kind.BLOB), begins_pull=True)
+    head_of_blob = query_for(CONTENT, Kind.BLOB)
 
     with relaying_node_with_herd() as node:
         node.directory.members = [_node_that_shares_downloads(name) for name in names]

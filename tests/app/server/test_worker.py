@@ -141,7 +141,7 @@ def test_each_port_serves_only_its_own_paths() -> None:
         for path in ("/metrics", "/livez", "/readyz", "/api/v1/status"):
             assert client.get(path).status == 404
             assert running.get_from_metrics_port(path).status in (200, 503)
-        for path in ("/v2/", f"/v2/a/blobs/{running.service.digest}"):
+        for path in ("/v2/", f"/v2/library/nginx/blobs/{running.service.digest}"):
             assert client.get(path).status == 200
             assert running.get_from_metrics_port(path).status == 404
 
@@ -174,7 +174,7 @@ def test_a_running_response_is_completed_before_the_worker_stops() -> None:
         run_worker(make_service(blob=blob_of(LARGE_BYTES))) as running,
         running.connect_when_open("registry") as client,
     ):
-        client.send(f"GET /v2/a/blobs/{running.service.digest} HTTP/1.1", "Host: t")
+        client.send(f"GET /v2/library/nginx/blobs/{running.service.digest} HTTP/1.1", "Host: t")
         client.head()
 
         running.send_sigterm()
@@ -194,7 +194,7 @@ def test_after_the_drain_timeout_a_running_response_ends_early() -> None:
         run_worker(make_service(blob=blob_of(LARGE_BYTES), drain_s=0.05)) as running,
         running.connect_when_open("registry") as client,
     ):
-        client.send(f"GET /v2/a/blobs/{running.service.digest} HTTP/1.1", "Host: t")
+        client.send(f"GET /v2/library/nginx/blobs/{running.service.digest} HTTP/1.1", "Host: t")
         client.head()
 
         running.send_sigterm()
