@@ -4,13 +4,16 @@ Each test runs whole nodes in this process, so that `app/local` on a *holder* (a
 with `app/fetch` on the *relay* (an empty node, through which the client pulls).
 """
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from app.oci.key import parse_image_name
 from lab.images import TestBlob, replace_file
 from lab.waiting import strict_wait_until, strict_wait_until_equal
 from tests.app.node.cluster import IMAGE, RunningNode, run_cluster
+from tests.app.node.loopback_nodes import IMAGE_NAME
 
 SMALL_LAYER, LARGE_LAYER = IMAGE.layers
 
@@ -25,7 +28,8 @@ def damage_on_first_node(directory: Path, blob: TestBlob) -> Path:
 def known_holders(node: RunningNode, blob: TestBlob) -> list[str]:
     """Return the names of the nodes that have advertised the blob to `node`."""
     node_names = {member.name: member.tags["node"] for member in node.node.membership.members()}
-    return sorted(node_names[member.name] for member in node.node.directory.candidates(blob.digest.fingerprint))
+    key = replace(parse_image_name(IMAGE_NAME), reference=blob.digest)
+    return sorted(node_names[member.name] for member in node.node.directory.candidates(key.fingerprint))
 
 
 @pytest.mark.parametrize("layer", [SMALL_LAYER, LARGE_LAYER], ids=["small", "large"])
@@ -34,11 +38,7 @@ def test_a_layer_that_is_damaged_on_its_only_holder_is_missing_until_the_repair(
 ) -> None:
     layer_path = f"blobs/{layer.digest}"
     with run_cluster(tmp_path, [IMAGE, None]) as (holder, relay):
-        strict_wait_until_equal(
-            "the status of an intact layer",
-            lambda: relay.request(f"blobs/{SMALL_LAYER.digest}", method="HEAD").status,
-            200,
-        )
+        strict_wait_until_equal("the holders that the relay knows", lambda: known_holders(relay, layer), ["node-1"])
 
         file = damage_on_first_node(tmp_path, layer)
 

@@ -31,7 +31,7 @@ END_OF_WAIT_LINE = {
 
 
 def _node_that_shares_downloads(name: str) -> Member:
-    return Member(name, "127.0.0.1", 7946, MemberState.ALIVE, tags={"herd": "1"})
+    return Member(name, "127.0.0.1", 7946, MemberState.ALIVE, tags={"http": "7950", "herd": "1"})
 
 
 def test_a_request_that_falls_back_logs_why_its_wait_has_ended() -> None:
