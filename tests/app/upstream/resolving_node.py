@@ -77,11 +77,13 @@ class Pod:
     password: str
     #: The address at which containerd has reached the mirror.
     mirror_address: str = MIRROR_ADDRESS
+    #: Whether the secret is too long for the mirror, for example.
+    is_unreadable: bool = False
     was_asked: bool = False
 
     def ask_for_secret(self) -> PullSecret:
         self.was_asked = True
-        return PullSecret(f"id of {self.password}", "user", self.password)
+        return PullSecret(f"id of {self.password}", "user", self.password, is_unreadable=self.is_unreadable)
 
 
 #: The `Pod.password` of a pod that has no pull secret.
@@ -89,7 +91,10 @@ NO_PASSWORD = ""
 
 
 class ResolvingNode:
-    """A node that has had `OLD_IMAGE` under `TAG` for long, with no confirmation by the registry."""
+    """A node that has had `OLD_IMAGE` under `TAG` for long, with no confirmation by the registry.
+
+    Its pods need grants only with `shared_prefixes=()`. Most tests are about other rules, and so open all registries.
+    """
 
     def __init__(
         self, *, immutable: str = NO_TAG, stale: str = NO_TAG, is_air_gap: bool = False, **rule_options: Any
@@ -137,7 +142,7 @@ class ResolvingNode:
         self._record_request(query)
 
         action, _cause = self.rule.choose(query, pod)
-        if action not in RESOLVER_BY_ACTION:
+        if action not in RESOLVER_BY_ACTION or self.rule.find_missing_grant(tag, OLD_IMAGE.digest, pod):
             self.rule.record_decline(query)
             return TagOutcome.LEFT_TO_REGISTRY
         self.rule.record_resolution(tag, action, latest_at_holder(OLD_IMAGE))
@@ -191,6 +196,13 @@ class ResolvingNode:
     def import_image(self, image: TestImage, *, has_import_annotation: bool = False) -> None:
         """Import the image under `TAG`. That looks just like the end of a pull, unless an annotation marks it."""
         self._store_tag(image, is_imported=has_import_annotation)
+
+    def store_record(self, name: Key, record: Image) -> None:
+        """Put an image's record into the store, and tell the mirror."""
+        self.store.inventory.put_image(record)
+        self.store.report_changes()
+        self.pulls.record_image(name, record)
+        self.rule.record_image(name, record)
 
     def _store_tag(self, image: TestImage, *, is_imported: bool) -> None:
         record = Image(NAME, image.target, self.clock.now, is_imported=is_imported)
