@@ -108,6 +108,19 @@ def test_replacing_the_claims_of_one_subject_keeps_those_of_others(cluster: Gran
     assert cluster.add_node().claims.find([CLAIM]) == CLAIM
 
 
+def test_a_claim_of_two_subjects_lasts_until_both_have_withdrawn_it(cluster: GrantingCluster) -> None:
+    peer = cluster.add_node()
+    asker = cluster.add_node()
+    for subject in "first", "second":
+        _claim(peer, CLAIM, subject=subject)
+
+    _claim(peer, subject="first")
+    assert asker.claims.find([CLAIM]) == CLAIM
+
+    _claim(peer, subject="second")
+    assert peer.filter.keys == {}
+
+
 # -- peers that fail --
 
 
