@@ -95,6 +95,18 @@ def test_a_host_that_gets_no_credential_is_asked_first(
     assert holder.grants.own_grantees(KEY) == {grantee}
 
 
+def test_the_refusal_of_a_host_without_a_credential_does_not_pause_one_with_it(cluster: GrantingCluster) -> None:
+    blue, green = (
+        _add_holders(cluster, 1, *_images(3), hosts_toml=CACHE_WITH_HEADER, pool=pool)[0] for pool in ("blue", "green")
+    )
+
+    gevent.sleep(SETTLED_S)
+
+    assert blue.grants.images_without_grant() == []
+    assert green.grants.images_without_grant() == []
+    assert sum(not check.has_credential for check in cluster.registry.checks) <= 2  # one for each node
+
+
 def test_a_node_of_another_pool_does_not_copy_the_grant_of_a_pool(cluster: GrantingCluster) -> None:
     _add_holders(cluster, 1, IMAGE, hosts_toml=WITH_HEADER, pool="blue")
     gevent.sleep(SETTLED_S)
