@@ -169,6 +169,32 @@ def test_a_host_for_digests_is_not_checked_but_counts_as_a_second_host(text: str
     assert route.has_one_host is False
 
 
+@pytest.mark.parametrize(
+    ("cache", "gets_credential"),
+    [
+        pytest.param('[host."https://c"]', False, id="no settings"),
+        pytest.param('[host."https://c"]\nca = "ca.pem"\nskip_verify = true', False, id="only trust in the host"),
+        pytest.param('[host."https://c".header]', False, id="an empty table of headers"),
+        pytest.param('[host."https://c".header]\nX-Token = "t"', True, id="a header"),
+        pytest.param('[host."https://c".Header]\nX-Token = "t"', True, id="the table's name in capitals"),
+        pytest.param('[host."https://c"]\nclient = "node.pem"', True, id="a client certificate"),
+        pytest.param('[host."https://c"]\nclient = [["node.crt", "node.key"]]', True, id="a certificate and its key"),
+        pytest.param('[host."https://user:password@c"]', True, id="a password in the URL"),
+    ],
+)
+def test_a_host_may_give_this_node_more_than_others_if_it_gets_a_credential(cache: str, gets_credential: bool) -> None:
+    """The mirror's token, and the cache's settings, don't count for the registry behind them."""
+    route, _ = _parse_route_and_checked_urls(f'[host."{MIRROR}".header]\nAuthorization = "{TOKEN}"\n{cache}')
+
+    assert [host.gets_credential for host in route.hosts] == [gets_credential, False]
+
+
+def test_the_headers_of_containerds_configuration_are_a_credential_for_all_hosts() -> None:
+    route, _ = parse_route("a.test", b'[host."https://c"]', headers={"X-Token": ["t"]})
+
+    assert [host.gets_credential for host in route.hosts] == [True, True]
+
+
 def test_no_host_is_checked_if_the_mirror_is_also_the_server() -> None:
     text = f"""
         server = "{MIRROR}"

@@ -10,10 +10,11 @@ private one that it may not have. The mirror (Rykte on this node) lets the clust
 An immutable tag counts as a stale one for a while if the cluster lacks a part of its image.
 
 The inputs are a `TagRequest`, and after a check also its `CheckFacts`. Each test collects all inputs that lead to some
-action, and asserts what they have in common.
+action, and asserts what they have in common. The requests are for tags, except in the last tests.
 """
 
 from collections.abc import Iterator
+from dataclasses import replace
 from itertools import product
 
 import pytest
@@ -49,6 +50,8 @@ REQUEST_FLAGS = (
     "registry_hangs",
     "is_single_entry_with_one_host",
 )
+#: The fields that decide for a digest instead.
+DIGEST_FLAGS = ("begins_pull", "has_holder", "registry_is_failing", "registry_is_down")
 
 
 def _all_requests() -> Iterator[TagRequest]:
@@ -137,3 +140,31 @@ def test_a_mutable_tag_skips_the_registry_only_in_two_kinds_of_outage() -> None:
         assert request.registry_hangs or would_fail_and_not_come_back, request
         assert facts.has_outage
         assert facts.report.result.is_failure
+
+
+def test_with_two_protocol_versions_only_an_immutable_tag_is_checked_or_resolved() -> None:
+    for request in _all_requests():
+        if decide_on_arrival(replace(request, has_other_protocol=True)) is not TagAction.DECLINE:
+            assert request.setting is TagSetting.IMMUTABLE, request
+
+
+def _all_requests_for_digests(setting: TagSetting) -> Iterator[TagRequest]:
+    for entry, values in product(Entry, product(BOOLEANS, repeat=len(DIGEST_FLAGS))):
+        yield TagRequest(entry, setting, is_digest=True, **dict(zip(DIGEST_FLAGS, values, strict=True)))
+
+
+@pytest.mark.parametrize("setting", [TagSetting.DEFAULT, TagSetting.STALE])
+def test_a_digest_skips_the_registry_and_the_check_only_in_a_known_outage(setting: TagSetting) -> None:
+    requests = _all_requests_for_digests(setting)
+
+    resolved = [request for request in requests if decide_on_arrival(request).is_resolution_by_cluster]
+
+    assert {(request.registry_is_down, request.has_holder) for request in resolved} == {(True, True)}
+
+
+def test_after_a_check_a_digest_needs_a_failure_or_a_rate_limit_for_its_own_pull() -> None:
+    for request, facts in product(_all_requests_for_digests(TagSetting.DEFAULT), _all_facts()):
+        if decide_after_check(request, facts).is_resolution_by_cluster and not facts.report.result.is_failure:
+            assert facts.report.result is GOT_429
+            assert _has_come_back_from_registry(request)
+            assert facts.secret_state is not SecretState.NOT_ASKED  # the registry may refuse the secret instead
