@@ -86,7 +86,8 @@ def test_an_open_node_checks_no_registry_for_an_unknown_image(
     That must not make its containerd contact a host of the sender's choice. `outcome.checks` counts the mirrors'
     checks.
     """
-    hosts = [Host(options={"open": open_option})]
+    # An image that needs a grant would be checked once it has arrived, to learn whether it is public.
+    hosts = [Host(options={"open": open_option, "shared_registry": ["*"]})]
     pulls = [Pull(host=0, image="app", at_s=1, by_tag=True)]
     outage = RegistryFault(status=503, at_s=0, for_s=15)
 
