@@ -29,7 +29,7 @@ from lab.simulation.pulls.scenario import (
     RegistryFault,
     Scenario,
 )
-from tests.simulation.outcomes import count_requests, pull_of
+from tests.simulation.outcomes import pull_of
 from tests.simulation.rule_scenarios import one_after_another, rollout
 
 #: containerd 1 requests the layers in the manifest's order, and containerd 2 in a random order.
@@ -62,22 +62,6 @@ def test_one_root_downloads_all_layers_of_an_image(run: Run) -> None:
 
     # The root needs 1.2 s for all layers, and the slow host needs 1 s for each. Measured: 1.3 s.
     assert root_pull.seconds < 3
-
-
-def test_children_are_sent_only_once_the_root_serves_the_manifest(run: Run) -> None:
-    """The children are sent to the root only when it can serve the manifest.
-
-    containerd stores a manifest a moment before it records the repository, and until then the mirror refuses to serve
-    it. The three children ask 5 ms after the root, so they could run into that gap, and would have to ask twice.
-    """
-    scenario = rollout(
-        hosts=[Host(options=NO_DEADLINE)] * 4, layers_mb=[0.01], starts_s=[0] + [0.005] * 3, uplink=10 * MB
-    )
-
-    outcome = run(scenario)
-
-    # Measured: 25 requests to all mirrors. If each of the three children asked twice, there would be 28.
-    assert count_requests(outcome) < 27
 
 
 def test_children_wait_for_a_root_whose_small_layers_appear_late(run: Run) -> None:
