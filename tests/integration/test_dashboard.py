@@ -130,7 +130,9 @@ def pull_on_all_nodes_at_once(lab: Lab) -> list[Request]:
 def expected_totals(registry_downloads: list[Request]) -> dict[str, object]:
     """Return what the dashboard must show after `pull_on_all_nodes_at_once`, according to the registry's own log."""
     pulled_bytes = NODE_COUNT * LARGE_LAYER_BYTES
-    pulled_blobs = NODE_COUNT * len(IMAGE.digests)
+    # The registry sends each node the manifest, which therefore counts as no search.
+    pulled_blobs = NODE_COUNT * len([IMAGE.config, *IMAGE.layers])
+    blob_downloads = [download for download in registry_downloads if "/blobs/" in download.path]
     registry_bytes = sum(download.sent_bytes for download in registry_downloads)
     peer_bytes = pulled_bytes - registry_bytes
     # The tolerances leave room for the manifest, the config and the small layer, which `pulled_bytes` omits.
@@ -139,7 +141,7 @@ def expected_totals(registry_downloads: list[Request]) -> dict[str, object]:
 
     totals: dict[str, object] = {
         "Traffic saved A": pytest.approx(peer_bytes / pulled_bytes, abs=0.05),
-        "Found at peers A": pytest.approx(1 - len(registry_downloads) / pulled_blobs, abs=0.1),
+        "Found at peers A": pytest.approx(1 - len(blob_downloads) / pulled_blobs, abs=0.1),
     }
     totals |= dict.fromkeys(["From peers A", "Pulled bytes A", "Nodes by name C", "Bytes sent A"], about_peer_bytes)
     totals |= dict.fromkeys(["From registries A", "Pulled bytes B", "Nodes by name D"], about_registry_bytes)

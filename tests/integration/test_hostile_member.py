@@ -7,6 +7,7 @@ manifest that names a layer of their own. So the mirror must verify each manifes
 
 The node n1 really has all images, so its mirror tells n2 of them. Then `hostile_member.py`, the *liar*, takes over the
 port of that mirror. n2, the victim, pulls one image for each kind of lie. The registry is honest and stays reachable.
+It would send the manifests itself, so the victim has `--immutable-tags @`, with which it asks its peers for them.
 """
 
 import base64
@@ -42,6 +43,7 @@ Responses = dict[str, tuple[str, bytes]]
 def liar(shared_lab: Lab) -> Iterator[Process]:
     """The hostile program on n1, which gets no requests yet. The mirrors of n1 and n2 run."""
     lab = shared_lab
+    lab.nodes["n2"].rykte.options = ("--immutable-tags", "@")
     lab.start_upstream()
     lab.start_containerds("n1", "n2")
     lab.start_mirrors("n1", "n2")

@@ -303,6 +303,8 @@ def test_no_label_for_keeping_is_written_if_containerd_does_not_discard(lab: Lab
     """The mirror's only writes there are the labels of confirmations and grants, which keep no layer."""
     node = lab.nodes["plain"]
     reads = {"Info", "List", "ListResources", "ListStatuses", "Get", "Read", "Subscribe", "Version", "Plugins"}
+    # To learn whether an image is public, the mirror makes a transfer, for which it creates and deletes a lease.
+    calls_of_a_check = {"Transfer", "Create", "Delete"}
 
     for repository in ("plain-1", "plain-2"):
         image = push_new_image(lab, repository)
@@ -311,7 +313,7 @@ def test_no_label_for_keeping_is_written_if_containerd_does_not_discard(lab: Lab
 
     methods = called_api_methods(node)
     assert "Info" in methods  # so the metrics do show the mirror's calls
-    assert methods - reads <= {"Update"}
+    assert methods - reads - calls_of_a_check <= {"Update"}
     our_labels = set(re.findall(r"rykte\.(\w+)", node.containerd.ctr("content", "list")))
     assert our_labels <= {"confirmed", "grant"}
     wait_for_store_status(node, kept_bytes=0, incomplete_images=0)

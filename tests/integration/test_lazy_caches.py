@@ -23,7 +23,7 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import LOGIN
 from lab.waiting import wait_until
-from tests.integration.chart_nodes import chart_lab, finished_pulls, install_mirrors, pull_and_share, try_pull
+from tests.integration.chart_nodes import chart_lab, finished_pulls, install_mirrors, try_pull, wait_until_shared
 from tests.integration.scripted import ScriptedRegistry
 
 #: The tags and digests of this repository are in `--immutable-tags`.
@@ -42,7 +42,8 @@ def shared_lab(release: Release) -> Iterator[Lab]:
 def share_without_layers(lab: Lab, name: str, image: Image) -> None:
     """Let the holder share an image with the other node, and then delete its layers."""
     holder, node = lab.nodes.values()
-    pull_and_share(holder, name, image, with_node=node)
+    assert try_pull(holder, name).ok
+    wait_until_shared(holder, name, image, with_node=node)
     holder.containerd.ctr("content", "delete", *(layer.digest for layer in image.layers))
     holder.collect_garbage()
     assert not any(holder.has_file(layer.digest) for layer in image.layers)
@@ -120,7 +121,7 @@ def test_the_second_attempt_needs_no_registry_if_a_peer_has_the_layers_by_then(s
         # The holder gets the layers back.
         registry.faults = {}
         holder.containerd.ctr("content", "fetch", "--user", LOGIN, "--skip-verify", tag)
-        pull_and_share(holder, tag, image, with_node=node)
+        wait_until_shared(holder, tag, image, with_node=node)
 
         # The registry now fails every request, but the pull must not even ask it.
         registry.faults = {"^/v2/": status}
