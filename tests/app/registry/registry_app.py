@@ -77,6 +77,7 @@ class FakeContent:
     descriptor: Descriptor
     content: bytes
     age_s: float | None = None
+    manifest: bytes = b""
     names: tuple[str, ...] = ("node-3-a",)
     is_gone: bool = False
     breaks_after: int | None = None

@@ -274,6 +274,16 @@ def test_the_empty_login_of_ctr_earns_nothing_when_the_kubelet_pulls_the_image_n
     assert _granted(node, AMD64) == set()
 
 
+def test_the_empty_login_of_ctr_earns_nothing_from_a_later_pull_that_bypasses_the_mirror(node: ResolvingNode) -> None:
+    _pull(node, Pod(NO_PASSWORD), is_by_cri=False)
+    node.clock.now += 60
+    by_digest = replace(NAME, reference=AMD64.digest)
+
+    node.store_record(by_digest, Image(by_digest.image_name, AMD64.target, node.clock.now, is_new_from_cri=True))
+
+    assert _granted(node, AMD64) == set()
+
+
 def test_an_empty_login_counts_when_cri_creates_only_the_name_with_the_digest(node: ResolvingNode) -> None:
     """If the tag has moved, its record exists already. CRI then adds `repository@digest`, which is new."""
     pull = ContainerdPull(node, NAME, Pod(NO_PASSWORD))
