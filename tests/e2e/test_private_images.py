@@ -89,7 +89,9 @@ class PrivateRegistry:
 
     def __call__(self, environ: Mapping[str, Any], start_response: Callable[..., object]) -> list[bytes]:
         status, headers, body = self._choose_response(environ["PATH_INFO"], environ.get("HTTP_AUTHORIZATION", ""))
-        start_response(f"{status} {responses[status]}", [*headers.items(), ("Content-Length", str(len(body)))])
+        # The server outlives each test, so a connection that containerd kept open would count as that test's leak.
+        headers |= {"Content-Length": str(len(body)), "Connection": "close"}
+        start_response(f"{status} {responses[status]}", list(headers.items()))
         return [] if environ["REQUEST_METHOD"] == "HEAD" else [body]
 
     def _choose_response(self, path: str, authorization: str) -> tuple[int, dict[str, str], bytes]:
