@@ -344,6 +344,15 @@ def test_an_image_that_the_cluster_never_resolves_is_not_checked(cluster: Granti
     assert cluster.registry.checks == []
 
 
+def test_an_image_that_needs_no_grant_is_not_checked(cluster: GrantingCluster) -> None:
+    (holder,) = _add_holders(cluster, 1, shared_prefixes=("shared.test/",))
+
+    holder.store_image(IMAGE, "shared.test/web")
+    gevent.sleep(SETTLED_S)
+
+    assert cluster.registry.checks == []
+
+
 def test_a_registry_does_not_learn_the_name_of_an_imported_image(cluster: GrantingCluster) -> None:
     (holder,) = _add_holders(cluster, 1)
     holder.store.put_blob(IMAGE.top.content, sources=())
