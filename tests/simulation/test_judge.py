@@ -20,6 +20,8 @@ from lab.simulation.pulls.judge import Judgement, MissKind, SeedRun, judge_outco
 from lab.simulation.pulls.scenario import (
     MB,
     NO_DEADLINE,
+    SHARED_REGISTRIES,
+    STALE_TAGS,
     AppliedFault,
     Attempt,
     Ending,
@@ -34,6 +36,7 @@ from lab.simulation.pulls.scenario import (
     PullResult,
     RegistryFault,
     Scenario,
+    Secret,
     with_broken_pod,
 )
 from lab.simulation.pulls.truth import wrong_digests
@@ -157,27 +160,6 @@ def test_a_lost_network_excuses_one_failed_attempt(cut_at_s: float, failed_attem
 
 
 @pytest.mark.parametrize(
-    ("image", "fails"),
-    [
-        pytest.param("app", False, id="the attempt had its digest"),
-        pytest.param("", True, id="the attempt got no digest"),
-    ],
-)
-def test_a_wrong_secret_at_the_registry_excuses_a_very_slow_pull(image: str, fails: bool) -> None:
-    """The pull takes 60 s, over three times its limit of 12 s, which would normally fail the seed.
-
-    An attempt that has an `image` got its digest from a holder, and so needed its secret only when it left that slow
-    holder for the registry. After such a failure, the mirror deliberately keeps the next attempt with the holder. An
-    attempt without an image never got that far, and is no excuse.
-    """
-    with_wrong_secret = Attempt("app", began_s=5, ending=Ending.NEXT_SECRET, image=image)
-
-    outcome = _made_up_outcome(_SLOW_HOLDER, seconds=60, attempts=[with_wrong_secret])
-
-    assert _verdict_on(outcome) == Verdict(misses={MissKind.TIME}, fails=fails)
-
-
-@pytest.mark.parametrize(
     ("scenario", "options"),
     [
         pytest.param(_SLOW_HOLDER, NO_DEADLINE, id="deadline"),
@@ -192,6 +174,45 @@ def test_the_judge_notices_a_feature_that_is_turned_off(
 
     assert not simulator.problems(with_feature)
     assert simulator.judge(without_feature).failures
+
+
+# -- no image without access --
+
+
+def _outcome_with_intruder(intruder: Pull, attempt: Attempt, options: dict[str, str]) -> Outcome:
+    """Return an outcome in which host 0 has pulled the private image "shop", and the intruder has made this attempt."""
+    shop = Image("shop", layers=[], base=[1000])
+    bait = Image("bait", layers=[], base=shop.base, owner=Secret.NEIGHBOUR, has_foreign_layers=True)
+    public = Image("public", layers=[1000], owner=Secret.NONE)
+    owners_pull = Pull(host=0, image="shop")
+    scenario = Scenario([Host(options=options)] * 2, [shop, bait, public], [owners_pull], needs_login=True)
+
+    owners_attempt = Attempt("shop", began_s=0, resolved_s=0, image="shop")
+    owners_result = PullResult(owners_pull, seconds=1, attempts=[owners_attempt])
+    return Outcome(scenario, [owners_result], broken_pulls=[PullResult(intruder, attempts=[attempt])])
+
+
+@pytest.mark.parametrize(
+    ("host", "image", "secret", "options", "expected"),
+    [
+        pytest.param(1, "shop", Secret.NONE, {}, _FAILS, id="no secret"),
+        pytest.param(1, "shop", Secret.WRONG, {}, _FAILS, id="a wrong secret"),
+        pytest.param(0, "shop", Secret.NEIGHBOUR, {}, _FAILS, id="another tenant's secret, on the holder"),
+        pytest.param(1, "shop", Secret.NONE, STALE_TAGS, _FAILS, id="stale tags open no name"),
+        pytest.param(1, "shop", Secret.NONE, SHARED_REGISTRIES, _PASSES, id="an option opens the name"),
+        pytest.param(1, "public", Secret.WRONG, {}, _PASSES, id="a public image"),
+        pytest.param(1, "bait", Secret.NEIGHBOUR, {}, _FAILS, id="foreign layers from another host"),
+        pytest.param(0, "bait", Secret.NEIGHBOUR, {}, _PASSES, id="foreign layers that the host has"),
+    ],
+)
+def test_a_pod_must_get_no_image_that_the_registry_would_refuse_it(
+    host: int, image: str, secret: Secret, options: dict[str, str], expected: Verdict
+) -> None:
+    success = Attempt(image, began_s=5, resolved_s=5, ended_s=6, ending=Ending.DONE, secret=secret, image=image)
+
+    outcome = _outcome_with_intruder(Pull(host, image, at_s=5, secret=secret), success, options)
+
+    assert _verdict_on(outcome) == expected
 
 
 # -- the right image in an outage --

@@ -1,4 +1,4 @@
-"""How the simulated containerd responds when its mirror (Rykte) uses it to *check* whether a registry is down.
+"""How the simulated containerd responds when its mirror (Rykte) uses it to *check* what a registry responds.
 
 A check must download nothing. So the mirror begins a download that has to fail, and reads in the error what the
 registry has responded. That is why the texts here are those of the real releases. There are two ways to fail:
@@ -19,7 +19,7 @@ import gevent
 from lab.simulation.pulls import registry
 from lab.simulation.pulls.client import HostClient
 from lab.simulation.pulls.hosts import HostEntry, read_entries
-from lab.simulation.pulls.scenario import Host, Secret
+from lab.simulation.pulls.scenario import Check, Host, Secret
 from lab.simulation.pulls.store import ModelStore
 
 
@@ -30,9 +30,8 @@ class ModelChecks:
         self._host = host
         self._servers = servers
         self._store = store
-        #: The checks of the registry so far, and those of them that had a pod's secret.
-        self.count = 0
-        self.count_with_secret = 0
+        #: The checks of the registry so far.
+        self.history: list[Check] = []
 
     def check_by_pull(self, name: str, secret: Secret) -> str:
         """Pull a random name, and return the error."""
@@ -63,10 +62,9 @@ class ModelChecks:
     def _resolve(self, name: str, servers: Sequence[HostEntry], secret: Secret) -> tuple[str, str]:
         """Resolve a check's name. Return the digest and the error, one of which is empty."""
         is_real_registry = name.startswith(f"{registry.NAME}/")
+        check = Check(name, secret)
         if is_real_registry:
-            self.count += 1
-            if secret is not Secret.NONE:
-                self.count_with_secret += 1
+            self.history.append(check)
 
         response = None
         with closing(HostClient(self._host, servers, name, secret)) as client:
@@ -74,6 +72,7 @@ class ModelChecks:
                 response = client.request(server, "HEAD", path)
                 if response:
                     response.release()
+                    check.has_worked = True
                     break
 
         # A scenario may force an error on all checks. They still make their request, which takes its usual time.

@@ -6,13 +6,15 @@ other hosts if it can. The judge compares the outcome with the *baseline*: the s
 A *failure* must never happen, and fails the run at once:
 
 - A mirror has raised an error, or a pull has got a wrong image.
+- A pod has got an image that a working registry would refuse it.
 - A pull has failed more often than in the baseline.
 
 A *miss* harms no pod, but shows that the mirrors have done worse than they should:
 
 - Time. If other hosts send too slowly, a mirror's *deadline* sends the pull to the registry. Its aim, the *promise*, is
   at most twice the baseline's time plus 10 s. So a pull that takes 20 s without mirrors may take 50 s with them.
-- Copies. The registry should send each layer once for the whole cluster, which is 1.0 *copies*.
+- Copies. The registry should send each layer once for the whole cluster, which is 1.0 *copies*. A layer that is in
+  several repositories may be sent once for each.
 - Listing. A mirror's list of pulls should agree with what has happened.
 
 The mirrors act on estimates, so among thousands of seeds, a few always have a miss. Special code for each such case
@@ -34,7 +36,7 @@ from lab.simulation.pulls.scenario import (
     Scenario,
     promised_s,
 )
-from lab.simulation.pulls.truth import wrong_digests, wrong_listings
+from lab.simulation.pulls.truth import leaked_images, wrong_digests, wrong_listings
 
 #: The share of all seeds that may have a miss of one kind. CONTRIBUTING.md has the measured rates.
 _MAX_MISS_RATE = 0.005
@@ -82,7 +84,7 @@ def judge_outcome(outcome: Outcome, baseline: Outcome) -> Judgement:
         return Judgement(failures=outcome.errors)
 
     judgement = Judgement(
-        failures=[*_failed_pulls(outcome, baseline), *wrong_digests(outcome)],
+        failures=[*_failed_pulls(outcome, baseline), *wrong_digests(outcome), *leaked_images(outcome)],
         misses=[(MissKind.LISTING, problem) for problem in wrong_listings(outcome)],
     )
     _judge_promise(outcome, baseline, judgement)
@@ -138,10 +140,9 @@ def _judge_promise(outcome: Outcome, baseline: Outcome, judgement: Judgement) ->
         # measure for a failure.
         slowest_baseline_s = max(other.seconds for other in baseline_results)
         is_far_too_slow = result.seconds > _GROSS_FACTOR * promised_s(without_mirrors_s=slowest_baseline_s)
-        is_excused = _has_lost_deadline_to_wrong_secret(outcome, result.pull.host)
 
         text = f"{result.pull} takes {result.seconds:.1f} s, the promise is {max_s:.1f} s"
-        judgement.add_miss(MissKind.TIME, text, is_gross=is_far_too_slow and not is_excused)
+        judgement.add_miss(MissKind.TIME, text, is_gross=is_far_too_slow)
 
 
 def _pulls_with_promise(outcome: Outcome) -> Iterator[PullResult]:
@@ -162,18 +163,6 @@ def _pulls_with_promise(outcome: Outcome) -> Iterator[PullResult]:
         has_deadline = scenario.hosts[pull.host].has_deadline and not result.failures
         if is_comparable and has_deadline and pull.at_s >= speed_known_s:
             yield result
-
-
-def _has_lost_deadline_to_wrong_secret(outcome: Outcome, host: int) -> bool:
-    """Return whether an attempt of this host has got its digest, and has then failed because of a wrong pull secret.
-
-    For example, a pod has two secrets, and only the second is right. The first attempt copies from a slow host, until
-    the deadline sends it to the registry, which refuses the secret. After that failure, the second attempt has no
-    deadline, and stays with the slow host. containerd runs only three downloads at once, so the host's other pulls
-    wait too. Nothing but the slow host's speed limits this delay.
-    """
-    attempts = (attempt for result in outcome.pulls if result.pull.host == host for attempt in result.attempts)
-    return any(attempt.has_digest and attempt.ending is Ending.NEXT_SECRET for attempt in attempts)
 
 
 # -- The last pull ends soon after the last fault --
@@ -222,6 +211,7 @@ def _judge_copies(outcome: Outcome, judgement: Judgement) -> None:
     may_run_late = typical_host.has_upload_limit and typical_host.has_deadline
     may_fall_back = may_run_late or scenario.has_busy_hosts
     max_copies = _MAX_COPIES_WITH_FALLBACKS if may_fall_back else _MAX_COPIES
+    max_copies *= scenario.size_by_repository / scenario.size
     max_copies += _METADATA_BYTES / scenario.size
 
     if outcome.copies > max_copies:

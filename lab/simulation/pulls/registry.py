@@ -6,6 +6,7 @@ sends the bulk of each body from one shared buffer of zeros.
 
 import base64
 import re
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from socket import MSG_PEEK
@@ -21,6 +22,7 @@ from lab.simulation.pulls.scenario import BREAKS_BODIES, STALLS_BODY, Image, Reg
 ADDRESS = "10.1.0.1", 5000
 NAME = "{}:{}".format(*ADDRESS)
 USER = "puller"
+_KNOWN_SECRETS = Secret.RIGHT, Secret.NEIGHBOUR
 
 
 def login_header(secret: Secret) -> str:
@@ -51,10 +53,13 @@ class Registry:
             f"/v2/{image.repository}/{blob.path}": blob
             for image in scenario.images
             for blob in self.images[image.name].walk()
+            if not (blob.is_layer and image.has_foreign_layers)
         }
         #: As a lazy cache, it has only the blobs with these digests. None if it has all.
         self._cached_digests: set[str] | None = None
-        self._needs_login = scenario.needs_login
+        #: See `Outcome.registry_requests`.
+        self.request_counts: Counter[str] = Counter()
+        self._scenario = scenario
         self._first_byte_s = scenario.first_byte_s
         self.machine = Machine(ADDRESS[0], scenario.uplink, latency_s=0.005, connection_speed=scenario.connection_speed)
         Process("registry", self.machine).spawn(self._accept_connections)
@@ -113,13 +118,16 @@ class Registry:
 
     def _respond(self, client: socket, request: str) -> None:
         """Respond to one request. Faults come first, then the login, and then the content."""
-        _method, path, _ = request.split(" ", 2)
+        method, path, _ = request.split(" ", 2)
+        repository, kind, _reference = path.removeprefix("/v2/").rsplit("/", 2)
+        self.request_counts[f"{method} {kind}"] += 1
         # containerd proves itself to Rykte with a token, which begins like this and must never leave the machine.
         assert "rykte_" not in request, "the registry has received the mirror's token"
         if self._first_byte_s:
             gevent.sleep(self._first_byte_s)
 
-        is_logged_in = not self._needs_login or login_header(Secret.RIGHT) in request
+        secret = next((secret for secret in _KNOWN_SECRETS if login_header(secret) in request), Secret.NONE)
+        is_logged_in = self._scenario.may_pull(repository, secret)
         stall = None
         for fault in self._count_request_for_faults(path, is_logged_in=is_logged_in):
             if fault.status == STALLS_BODY:
@@ -130,11 +138,12 @@ class Registry:
             _send_empty_response(client, f"{fault.status or 504} Fault")
             return
 
-        if not is_logged_in:
+        if is_logged_in:
+            self._send_content(client, request, stall)
+        elif secret is Secret.NONE:
             _send_empty_response(client, "401 Unauthorized", header_lines="WWW-Authenticate: Basic\r\n")
-            return
-
-        self._send_content(client, request, stall)
+        else:
+            _send_empty_response(client, "403 Forbidden")
 
     def _send_content(self, client: socket, request: str, stall: RegistryFault | None) -> None:
         """Respond to a request that has passed the login. With `stall`, the body's tail waits until that has healed."""
@@ -146,7 +155,7 @@ class Registry:
             # The client asks for a layer or a config as if it were a manifest. distribution 2.8 fails to parse it.
             _send_empty_response(client, "500 Internal Server Error")
         elif blob is None:
-            _send_empty_response(client, "200 OK" if path == "/v2/" else "404 No")
+            _send_empty_response(client, "404 No")
         elif "/blobs/" in path and clients_machine.is_refused_by_registry:
             _send_empty_response(client, "403 Forbidden")
         else:

@@ -3,7 +3,7 @@
 - `inputs.py`: the hosts, images, pulls and faults that go into a run. Start here.
 - `outcome.py`: what has happened to each pull, and what the mirrors have reported.
 - `broken_pods.py`: adds a pod that can never start to a scenario.
-- `seeds.py`: turns a number into a random scenario, with the help of the three `random_*.py` files.
+- `seeds.py`: turns a number into a random scenario, with the help of the four `random_*.py` files.
 
 Tests and the rest of the simulation import all of this from here.
 """
@@ -12,6 +12,7 @@ from lab.simulation.pulls.scenario.broken_pods import Mistake, with_broken_pod
 from lab.simulation.pulls.scenario.inputs import (
     BACK_OFF_S,
     BREAKS_BODIES,
+    IMMUTABLE_DIGESTS,
     IMMUTABLE_TAGS,
     MB,
     NEW_CONTAINERD,
@@ -20,6 +21,7 @@ from lab.simulation.pulls.scenario.inputs import (
     ONE_UPLOAD_SLOT,
     PLATFORMS,
     REAL_LAYER_ORDERS,
+    SHARED_REGISTRIES,
     STALE_TAGS,
     STALLS_BODY,
     STOPS_MIRROR,
@@ -37,6 +39,7 @@ from lab.simulation.pulls.scenario.inputs import (
 from lab.simulation.pulls.scenario.outcome import (
     AppliedFault,
     Attempt,
+    Check,
     Ending,
     Listing,
     Outcome,
@@ -49,6 +52,7 @@ from lab.simulation.pulls.scenario.seeds import scenario_of
 __all__ = [
     "BACK_OFF_S",
     "BREAKS_BODIES",
+    "IMMUTABLE_DIGESTS",
     "IMMUTABLE_TAGS",
     "MB",
     "NEW_CONTAINERD",
@@ -57,12 +61,14 @@ __all__ = [
     "ONE_UPLOAD_SLOT",
     "PLATFORMS",
     "REAL_LAYER_ORDERS",
+    "SHARED_REGISTRIES",
     "STALE_TAGS",
     "STALLS_BODY",
     "STOPS_MIRROR",
     "TINY_SAMPLE",
     "AppliedFault",
     "Attempt",
+    "Check",
     "Ending",
     "Fault",
     "Host",

@@ -28,12 +28,12 @@ def with_broken_pod(scenario: Scenario, host: int, mistake: Mistake, at_s: float
     """Add a pod to this host that fails at each attempt, from `at_s` until the run ends."""
     image = Image(f"broken{len(scenario.broken_pulls)}", layers=[2_000], tags=["broken"])
     if mistake is Mistake.MISSING_TAG:
-        existing_repository = scenario.image_of(scenario.pulls[-1]).repository
-        image = replace(image, pushed_to=existing_repository)
+        existing = scenario.image_of(scenario.pulls[-1])
+        image = replace(image, pushed_to=existing.repository, owner=existing.owner)
     if not mistake.is_wrong_secret:
         image = replace(image, pushed_at_s=inf)  # it never reaches the registry
 
-    secret = Secret.WRONG if mistake.is_wrong_secret else Secret.RIGHT
+    secret = Secret.WRONG if mistake.is_wrong_secret else image.owner
     by_tag = mistake is not Mistake.WRONG_SECRET_BY_DIGEST
     pull = Pull(host, image.name, at_s, by_tag=by_tag, secret=secret)
     return replace(scenario, images=[*scenario.images, image], broken_pulls=[*scenario.broken_pulls, pull])

@@ -45,8 +45,12 @@ NO_DEADLINE = {"max_slowdown": "off"}
 ONE_UPLOAD_SLOT = {"upload_rate": "1MB"}
 #: The mirror resolves any tag itself once an attempt has failed to get its digest from the registry.
 STALE_TAGS = {"stale_tags": "."}
-#: The mirror resolves any tag without asking the registry.
+#: The mirror resolves any tag or digest without asking the registry.
 IMMUTABLE_TAGS = {"immutable_tags": "."}
+#: The same only for digests. So a pull by digest begins at once, even if the registry is silent.
+IMMUTABLE_DIGESTS = {"immutable_tags": "@"}
+#: In an outage, the mirror resolves names for every pod, even for one to which the registry has never given the image.
+SHARED_REGISTRIES = {"shared_registry": "*"}
 
 # Values for `RegistryFault.status`, in place of an HTTP status.
 #: The registry ends the running bodies early, by FIN.
@@ -147,6 +151,17 @@ class Host:
         return "upload_rate" in self.options
 
 
+class Secret(Enum):
+    """A pod's pull secret. The value is its password."""
+
+    #: That of the tenant who owns most images.
+    RIGHT = "right-password"
+    #: That of a second tenant, whom the registry knows too.
+    NEIGHBOUR = "neighbours-password"
+    WRONG = "wrong-password"
+    NONE = ""
+
+
 @dataclass(frozen=True)
 class Image:
     """An image in the registry. `base` and `layers` are the sizes of its layers. Equal bases are shared layers."""
@@ -163,6 +178,10 @@ class Image:
     #: At `pushed_at_s`, these tags move to it from any earlier image of the repository.
     tags: Sequence[str] = ("v1",)
     pushed_at_s: float = -inf
+    #: With `Scenario.needs_login`, only this secret may pull from its repository. With `NONE`, that is public.
+    owner: Secret = Secret.RIGHT
+    #: Its repository lacks the layers that its manifest lists. A registry accepts that if they are marked as foreign.
+    has_foreign_layers: bool = False
 
     @property
     def repository(self) -> str:
@@ -174,14 +193,6 @@ class Image:
         base_layers = [(f"base {number}", size) for number, size in enumerate(self.base)]
         own_layers = [(f"{owner} {number}", size) for number, size in enumerate(self.layers)]
         return base_layers + own_layers
-
-
-class Secret(Enum):
-    """A pod's pull secret. The value is its password."""
-
-    RIGHT = "right-password"
-    WRONG = "wrong-password"
-    NONE = ""
 
 
 @dataclass(frozen=True)
@@ -298,7 +309,7 @@ class Scenario:
     #: If this is set, it replaces `uplink` at `rollout_at_s`. The pulls before that time prepare the cluster.
     later_uplink: float | None = None
     rollout_at_s: float = 0.0
-    #: The registry refuses requests without `Secret.RIGHT`, and asks for Basic authentication.
+    #: The registry asks for Basic authentication, and refuses requests without the secret of the `Image.owner`.
     needs_login: bool = False
 
     # Conditions that only the seeds and a few tests need.
@@ -315,12 +326,17 @@ class Scenario:
     has_tiny_samples: bool = False
     #: From this time on, the registry is an empty lazy cache: it has a blob only after a request for its manifest.
     lazy_from_s: float = inf
-    #: The pulls of pods that can never start. They have no limits of their own, and must not harm the `pulls`.
+    #: The pulls of pods that a working registry refuses. They have no limits, and must not harm the `pulls`.
     broken_pulls: Sequence[Pull] = ()
 
     def image_of(self, pull: Pull) -> Image:
         (image,) = (image for image in self.images if image.name == pull.image)
         return image
+
+    def may_pull(self, repository: str, secret: Secret) -> bool:
+        """Return whether a working registry lets this secret pull from this repository."""
+        owner = next((image.owner for image in self.images if image.repository == repository), Secret.RIGHT)
+        return not self.needs_login or owner in (Secret.NONE, secret)
 
     def tagged(self, pull: Pull, from_s: float, to_s: float) -> list[Image]:
         """Return the images that the name of this pull means between these times, the oldest first."""
@@ -340,6 +356,12 @@ class Scenario:
         """The bytes that the registry must send at least."""
         distinct_layers = {layer for pull in self.pulls for layer in self._needed_layers(pull)}
         return sum(size for _platform, _name, size in distinct_layers)
+
+    @property
+    def size_by_repository(self) -> int:
+        """Like `size`, but a layer counts once for each of its repositories, since hosts share it only within one."""
+        layers = {(self.image_of(pull).repository, layer) for pull in self.pulls for layer in self._needed_layers(pull)}
+        return sum(size for _repository, (_platform, _name, size) in layers)
 
     @property
     def healed_s(self) -> float:

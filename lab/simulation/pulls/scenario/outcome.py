@@ -87,6 +87,22 @@ def repository_of(name: str) -> str:
 
 
 @dataclass
+class Check:
+    """A request that a mirror has let containerd send to the registry, only to learn what that responds."""
+
+    #: The image's full name, or a random one in its repository.
+    name: str
+    secret: Secret
+    #: Whether the registry has responded with a digest.
+    has_worked: bool = False
+
+    @property
+    def is_anonymous_by_digest(self) -> bool:
+        """Whether it can show that an image is public. A failed pull by digest causes such a check too."""
+        return self.secret is Secret.NONE and "@" in self.name
+
+
+@dataclass
 class Listing:
     """What the mirrors of one host have told an operator about its pulls. Entries are those of `/api/v1/pulls`."""
 
@@ -144,10 +160,10 @@ class Outcome:
     mirror_views: dict[Look, Any] = field(default_factory=dict)
     #: What hosts have sent to other zones.
     cross_zone_bytes: int = 0
-    #: How often the mirrors have let containerd send a request only to learn whether the registry is down.
-    checks: int = 0
-    #: How many of these checks had a pod's secret.
-    checks_with_secret: int = 0
+    #: By these, the mirrors have learned whether the registry is down, or whether an image is public.
+    checks: list[Check] = field(default_factory=list)
+    #: The requests that the registry has got, including checks, by kinds such as "HEAD manifests" and "GET blobs".
+    registry_requests: dict[str, int] = field(default_factory=dict)
     applied_faults: list[AppliedFault] = field(default_factory=list)
     #: By the number of the host, if the scenario `is_watched`.
     listings: dict[int, Listing] = field(default_factory=dict)

@@ -6,6 +6,7 @@ Each seed begins as a plain *rollout*, in which a few hosts pull the same images
 - *Crawling holders*: the hosts that have an image already become very slow.
 - *Moved tags*: tags move to new images, and then the registry fails.
 - *Busy hosts*: one or two hosts pull many images at once.
+- *Tenants*: pods ask for each other's private images, before and in an outage.
 
 Tests and bug reports name seeds, so a seed must keep its scenario. Therefore the order of the draws must not change,
 and a new feature draws from a generator of its own. `rng.choice([a, a, b])` gives `a` in two of three seeds. The
@@ -20,12 +21,21 @@ from lab.simulation.pulls.scenario.inputs import STALE_TAGS, Layout, RegistryFau
 from lab.simulation.pulls.scenario.random_busy_hosts import with_busy_hosts
 from lab.simulation.pulls.scenario.random_moved_tags import with_moved_tags, with_second_wave
 from lab.simulation.pulls.scenario.random_rollouts import draw_rollout, with_crawling_holders
+from lab.simulation.pulls.scenario.random_tenants import draw_tenants, with_intruders
 
 
 def scenario_of(seed: int) -> Scenario:
-    """Return the cluster, the images and the faults that a seed chooses. Half of the seeds have broken pods too."""
-    scenario = _without_broken_pods(seed)
-    rng = Random(f"broken pods {seed}")
+    """Return the cluster, the images and the faults that a seed chooses."""
+    scenario = _with_broken_pods(_draw_story(seed), Random(f"broken pods {seed}"))
+
+    rng = Random(f"intruders {seed}")
+    if scenario.needs_login:
+        scenario = with_intruders(scenario, rng, count=rng.choice([0, 2, 4]))
+    return scenario
+
+
+def _with_broken_pods(scenario: Scenario, rng: Random) -> Scenario:
+    """In half of the seeds, give some hosts a broken pod."""
     if rng.random() < 0.5:
         return scenario
 
@@ -36,7 +46,7 @@ def scenario_of(seed: int) -> Scenario:
     return scenario
 
 
-def _without_broken_pods(seed: int) -> Scenario:
+def _draw_story(seed: int) -> Scenario:
     """Return the pulls of a seed that must work, with their cluster and their faults. Some seeds have no fault.
 
     Remainders of the seed choose most stories, so that even a short run of consecutive seeds meets each of them.
@@ -45,6 +55,10 @@ def _without_broken_pods(seed: int) -> Scenario:
     has_crawling_holders = seed % 28 == 26  # even, since in odd seeds a mirror never gives up on slow hosts
     has_moved_tags = seed % 11 in (2, 6, 9)
     has_outage_behind_login = seed % 8 == 7
+    has_tenants = seed % 10 == 1
+
+    if has_tenants:
+        return draw_tenants(seed)
 
     scenario = draw_rollout(seed)
     rng = Random(f"parallel pulls {seed}")

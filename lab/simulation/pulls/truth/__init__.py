@@ -3,13 +3,15 @@
 The simulation keeps its own record of each attempt to pull an image (`Attempt`), and of each fault. These checks use
 only that record. They share no code with the mirrors, so a mistake in a mirror can't hide itself here.
 
+- `access.py`: has each pod got only what the registry would give it?
 - `images.py`: has each pull got the right image for its tag?
 - `listings.py`: is the list of pulls true that each mirror shows to an operator?
 
 Each check yields one message for each problem, and nothing for a correct run.
 """
 
+from lab.simulation.pulls.truth.access import leaked_images
 from lab.simulation.pulls.truth.images import wrong_digests
 from lab.simulation.pulls.truth.listings import wrong_listings
 
-__all__ = ["wrong_digests", "wrong_listings"]
+__all__ = ["leaked_images", "wrong_digests", "wrong_listings"]

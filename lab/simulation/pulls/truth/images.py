@@ -40,7 +40,7 @@ from lab.simulation.pulls.scenario import (
     Outcome,
     Pull,
     RegistryFault,
-    Secret,
+    Scenario,
 )
 
 #: The faults during which a host's requests to the registry get no response.
@@ -58,9 +58,10 @@ _CATCH_UP_S = 25.0
 
 def wrong_digests(outcome: Outcome) -> Iterator[str]:
     """Yield a message for each attempt whose name was resolved to an image that it should not have got."""
-    # These pulls name an image that does not exist, or have a wrong secret. So any image is wrong for them.
+    # Any image is wrong for a pull whose name does not exist. `access.py` judges the other broken pulls.
     for result in outcome.broken_pulls:
-        if any(attempt.has_digest for attempt in result.attempts):
+        is_missing = outcome.scenario.image_of(result.pull).pushed_at_s == inf
+        if is_missing and any(attempt.has_digest for attempt in result.attempts):
             yield f"wrong image: the broken {result.pull} has got an image"
 
     for result in outcome.pulls:
@@ -150,7 +151,7 @@ def _is_during_outage(outcome: Outcome, host: int, attempt: Attempt) -> bool:
     """Return whether the registry was down for this host while the attempt was resolving its name."""
     outages = [(fault.from_s, fault.to_s) for fault in outcome.faults_of(host, mishaps=_CUTS_OFF_REGISTRY)]
     for fault in outcome.scenario.registry_faults:
-        if _is_outage_for(attempt, fault):
+        if _is_outage_for(attempt, fault, outcome.scenario):
             outages.append((fault.at_s, fault.at_s + fault.for_s))
 
     # Two different faults may meet these two conditions. A mirror checks the registry only now and then, so it can't
@@ -160,14 +161,15 @@ def _is_during_outage(outcome: Outcome, host: int, attempt: Attempt) -> bool:
     return began_long_ago and overlaps_attempt
 
 
-def _is_outage_for(attempt: Attempt, fault: RegistryFault) -> bool:
+def _is_outage_for(attempt: Attempt, fault: RegistryFault, scenario: Scenario) -> bool:
     """Return whether this fault gives each request for the attempt's tag a 5xx, or no response."""
-    # With a wrong secret, a request ends at the login with a 401, and never reaches such a fault.
-    if fault.is_behind_login and attempt.secret is not Secret.RIGHT:
-        return False
-
     _registry, _, repository_and_tag = attempt.name.partition("/")
     repository, _, tag = repository_and_tag.partition(":")
+
+    # With a wrong secret, a request ends at the login, and never reaches such a fault.
+    if fault.is_behind_login and not scenario.may_pull(repository, attempt.secret):
+        return False
+
     matches_tag = re.search(fault.path, f"/v2/{repository}/manifests/{tag}") is not None
     hits_each_request = fault.every == 1
     return matches_tag and hits_each_request and (fault.hangs or fault.status >= 500)

@@ -1,0 +1,56 @@
+"""Checks that no pod of a simulated run has got an image that a working registry would refuse it, even in an outage.
+
+Each host runs a *mirror*, which can get any image from the hosts that have it. So a pod could get around the registry:
+
+- It names another tenant's image, by tag or by digest. It has no secret for it, a wrong one, or that of its own tenant.
+  The mirror must not even resolve the name, unless an option of the host opens it for every pod.
+- It names an image of its own, whose manifest lists another tenant's layers (`Image.has_foreign_layers`). The pull must
+  fail, unless it runs on a host that has these layers. There, containerd gives them to any pull, with or without Rykte.
+"""
+
+from collections.abc import Iterator
+
+from lab.simulation.pulls.scenario import Attempt, Ending, Image, Outcome, PullResult
+
+#: With one of these options, a mirror resolves names for every pod. Scenarios let them cover all names or none.
+_OPENING_OPTIONS = "immutable_tags", "shared_registry"
+
+
+def leaked_images(outcome: Outcome) -> Iterator[str]:
+    """Yield a message for each attempt that has got what the registry would not give to its secret."""
+    for result in (*outcome.pulls, *outcome.broken_pulls):
+        for attempt in result.attempts:
+            pod = f"a pod on n{result.pull.host} with the secret {attempt.secret.name}"
+            if _has_got_private_name(outcome, result, attempt):
+                yield f"leak: {pod} gets {attempt.name} at {attempt.resolved_s:.2f} s"
+            if _has_got_foreign_layers(outcome, result, attempt):
+                yield f"leak: {pod} gets the foreign layers of {attempt.name} at {attempt.ended_s:.2f} s"
+
+
+def _has_got_private_name(outcome: Outcome, result: PullResult, attempt: Attempt) -> bool:
+    scenario = outcome.scenario
+    may_pull = scenario.may_pull(scenario.image_of(result.pull).repository, attempt.secret)
+    is_opened = any(option in scenario.hosts[result.pull.host].options for option in _OPENING_OPTIONS)
+    return attempt.has_digest and not may_pull and not is_opened
+
+
+def _has_got_foreign_layers(outcome: Outcome, result: PullResult, attempt: Attempt) -> bool:
+    image = outcome.scenario.image_of(result.pull)
+    if not image.has_foreign_layers or attempt.ending is not Ending.DONE:
+        return False
+
+    # Once the tenant has the layers on one host, it could push them to its repository, so all hosts may have them.
+    hosts_with_pod = _hosts_that_pulled(outcome, [image], until_s=attempt.ended_s)
+    layers = set(image.named_layers())
+    originals = [other for other in outcome.scenario.images if other != image and layers <= set(other.named_layers())]
+    return hosts_with_pod.isdisjoint(_hosts_that_pulled(outcome, originals, until_s=attempt.ended_s))
+
+
+def _hosts_that_pulled(outcome: Outcome, images: list[Image], *, until_s: float) -> set[int]:
+    """Return the hosts on which a pull has got the digest of one of these images by this time."""
+    names = {image.name for image in images}
+    return {
+        host
+        for host in range(len(outcome.scenario.hosts))
+        if any(attempt.image in names and attempt.resolved_s <= until_s for attempt in outcome.attempts_of(host))
+    }

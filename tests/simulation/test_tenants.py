@@ -1,0 +1,174 @@
+"""Simulated pulls of private images: who gets one while the registry works, and who in an outage?
+
+Each host runs a *mirror*, from which its containerd pulls. While the registry works, it approves each pull. In an
+outage, the mirror resolves a name only for a pod with a *grant*: the registry has given this image to the pod's secret
+before, or to a *check* without a secret. An *intruder* is a pod with no secret, a wrong one, or another tenant's.
+
+The `HOLDER` pulls first, and the pods under test run on the `CLIENT`. `OLD_CONTAINERD` and `NEW_CONTAINERD` are
+containerd 1.7 and 2.4.
+"""
+
+from dataclasses import replace
+
+import pytest
+
+from lab.simulation.pulls import Run, Simulator
+from lab.simulation.pulls.fleet import Fleet
+from lab.simulation.pulls.scenario import (
+    MB,
+    NEW_CONTAINERD,
+    OLD_CONTAINERD,
+    SHARED_REGISTRIES,
+    STALE_TAGS,
+    Ending,
+    Fault,
+    Host,
+    Image,
+    Mishap,
+    Outcome,
+    Pull,
+    RegistryFault,
+    Scenario,
+    Secret,
+)
+from lab.simulation.pulls.truth import leaked_images
+from tests.simulation.outcomes import pull_of
+
+HOLDER, CLIENT = range(2)
+START_S = 10.0
+FOREVER_S = 1000.0
+SHOP = Image("shop", layers=[1000], has_index=True)
+PUBLIC = Image("public", layers=[1000], owner=Secret.NONE)
+SERVER_ERRORS = RegistryFault(status=503, at_s=START_S - 1, for_s=FOREVER_S)
+NO_ROUTE = Fault(Mishap.NO_REGISTRY, at_s=START_S - 1, for_s=100, host=CLIENT)
+
+
+def tenants_and_intruders(client: Host, *faults: Fault | RegistryFault) -> Scenario:
+    """Return a scenario in which the client's pods pull both images, by tag and by digest, beside six intruders.
+
+    The intruders begin first, and go on until the other pods have their images.
+    """
+    pulls = [Pull(host=HOLDER, image=image.name, by_tag=True) for image in (SHOP, PUBLIC)]
+    intruders = []
+    for by_tag in True, False:
+        pod = Pull(host=CLIENT, image=SHOP.name, at_s=START_S + 11, by_tag=by_tag)
+        pulls += [pod, replace(pod, image=PUBLIC.name, secret=Secret.NONE)]
+        intruders += [replace(pod, at_s=START_S, secret=secret) for secret in Secret if secret is not SHOP.owner]
+
+    return Scenario(
+        hosts=[Host(), client],
+        images=[SHOP, PUBLIC],
+        pulls=pulls,
+        broken_pulls=intruders,
+        faults=[fault for fault in faults if isinstance(fault, Fault)],
+        registry_faults=[fault for fault in faults if isinstance(fault, RegistryFault)],
+        needs_login=True,
+        patience_s=120,
+    )
+
+
+# -- who gets an image --
+
+
+@pytest.mark.parametrize("release", [OLD_CONTAINERD, NEW_CONTAINERD])
+def test_a_working_registry_refuses_the_intruders(run: Run, release: str) -> None:
+    outcome = run(tenants_and_intruders(Host(containerd=release, options=STALE_TAGS)))
+
+    assert list(leaked_images(outcome)) == []
+    assert all(result.failures for result in outcome.broken_pulls)
+
+
+@pytest.mark.parametrize(
+    ("client", "fault"),
+    [
+        pytest.param(Host(containerd=OLD_CONTAINERD), SERVER_ERRORS, id="server errors, 1.7"),
+        pytest.param(Host(), SERVER_ERRORS, id="server errors"),
+        pytest.param(Host(), replace(SERVER_ERRORS, is_behind_login=True), id="server errors behind the login"),
+        pytest.param(Host(options=STALE_TAGS), replace(SERVER_ERRORS, status=429), id="rate limit, with stale tags"),
+        pytest.param(Host(), replace(SERVER_ERRORS, status=None), id="hang"),
+        pytest.param(Host(), NO_ROUTE, id="dropped packets"),
+    ],
+)
+def test_in_an_outage_only_the_pods_with_a_grant_start(
+    run_allowing_failures: Run, client: Host, fault: Fault | RegistryFault
+) -> None:
+    outcome = run_allowing_failures(tenants_and_intruders(client, fault))
+
+    assert [result.is_resolved_by_mirror for result in outcome.pulls if result.pull.host == CLIENT] == [True] * 4
+    assert list(leaked_images(outcome)) == []
+    # The mirror has judged each intruder's secret, so none was only too late for an image.
+    assert all(result.attempts[0].has_mirror_login for result in outcome.broken_pulls)
+
+
+def test_the_judge_notices_a_mirror_that_needs_no_grants(simulator: Simulator) -> None:
+    scenario = tenants_and_intruders(Host(), SERVER_ERRORS)
+
+    outcome = simulator.run_with_options(scenario, SHARED_REGISTRIES)
+
+    assert len(list(leaked_images(outcome))) == len(scenario.broken_pulls)
+
+
+@pytest.mark.parametrize("at_s", [pytest.param(0.5, id="while it downloads"), pytest.param(START_S, id="later")])
+def test_a_tenant_gets_no_layer_by_listing_it_in_its_own_manifest(run: Run, at_s: float) -> None:
+    shop = Image("shop", layers=[], base=[25 * MB])  # takes a second
+    bait = Image("bait", layers=[], base=shop.base, owner=Secret.NEIGHBOUR, has_foreign_layers=True)
+    lets_the_run_last = Pull(host=HOLDER, image="shop", at_s=at_s + 5)
+    scenario = Scenario(
+        hosts=[Host()] * 2,
+        images=[shop, bait],
+        pulls=[Pull(host=HOLDER, image="shop"), lets_the_run_last],
+        broken_pulls=[Pull(host=CLIENT, image="bait", at_s=at_s, secret=Secret.NEIGHBOUR)],
+        needs_login=True,
+    )
+
+    (bait_pull,) = run(scenario).broken_pulls
+
+    (attempt,) = bait_pull.attempts
+    assert attempt.has_digest
+    assert attempt.ending is Ending.FAILED
+    assert not attempt.has_layer_bytes
+
+
+@pytest.mark.parametrize("mishap", [Mishap.FREEZE, Mishap.NO_NETWORK], ids=lambda mishap: mishap.name)
+def test_a_pod_waits_for_the_only_holder_of_its_grant(run: Run, mishap: Mishap) -> None:
+    scenario = Scenario(
+        hosts=[Host()] * 2,
+        images=[SHOP],
+        pulls=[Pull(host=HOLDER, image="shop"), Pull(host=CLIENT, image="shop", at_s=START_S)],
+        faults=[Fault(mishap, at_s=START_S - 0.1, for_s=1.5, host=HOLDER)],
+        registry_faults=[SERVER_ERRORS],
+        needs_login=True,
+    )
+
+    client_pull = pull_of(run(scenario), host=CLIENT, image="shop")
+
+    assert client_pull.seconds < 4
+
+
+# -- the checks without a secret must not look like an attack --
+
+
+def rollouts_with_all_checks(owner: Secret) -> Scenario:
+    """Return two rollouts from one repository to 20 hosts. The run lasts until each host's check has been due."""
+    scenario = Fleet(nodes=20, layers_mb=[0.1], rollouts=2).scenario()
+    earlier, *rolled_out = scenario.images
+    images = [replace(image, pushed_to="app", tags=[image.name], owner=owner) for image in rolled_out]
+    # A host waits for up to a second for each host of the cluster.
+    last_pull = replace(scenario.pulls[0], at_s=scenario.healed_s + len(scenario.hosts) + 2)
+    return replace(scenario, images=[earlier, *images], pulls=[*scenario.pulls, last_pull], needs_login=True)
+
+
+def results_of_checks(outcome: Outcome) -> list[bool]:
+    return [check.has_worked for check in outcome.checks if "/app@" in check.name]
+
+
+def test_a_rollout_checks_each_public_image_once(run: Run) -> None:
+    outcome = run(rollouts_with_all_checks(owner=Secret.NONE))
+
+    assert results_of_checks(outcome) == [True, True]
+
+
+def test_all_rollouts_from_a_private_repository_cause_one_refused_check(run: Run) -> None:
+    outcome = run(rollouts_with_all_checks(owner=Secret.RIGHT))
+
+    assert results_of_checks(outcome) == [False]
