@@ -17,6 +17,7 @@ import pytest
 
 from lab.simulation.pulls import Run, registry
 from lab.simulation.pulls.scenario import (
+    IMMUTABLE_DIGESTS,
     MB,
     NEW_CONTAINERD,
     OLD_CONTAINERD,
@@ -112,17 +113,18 @@ def test_a_mirror_that_missed_the_manifest_still_falls_back(run: Run) -> None:
 
 
 @pytest.mark.parametrize(
-    ("release", "status"),
+    ("client", "status"),
     [
-        pytest.param(OLD_CONTAINERD, 503, id="down, 1.7"),
-        pytest.param(NEW_CONTAINERD, 503, id="down, 2.4"),
-        pytest.param(NEW_CONTAINERD, None, id="silent, 2.4"),
-        pytest.param(NEW_CONTAINERD, 404, id="image lost, 2.4"),
+        pytest.param(Host(containerd=OLD_CONTAINERD), 503, id="down, 1.7"),
+        pytest.param(Host(containerd=NEW_CONTAINERD), 503, id="down, 2.4"),
+        pytest.param(Host(containerd=NEW_CONTAINERD), None, id="silent, 2.4"),
+        # A 404 counts only if the registry has not approved the pull; see the test of checks that get a 404.
+        pytest.param(Host(containerd=NEW_CONTAINERD, options=IMMUTABLE_DIGESTS), 404, id="image lost, 2.4"),
     ],
 )
-def test_no_pull_leaves_for_a_registry_that_has_just_failed(run: Run, release: str, status: int | None) -> None:
+def test_no_pull_leaves_for_a_registry_that_has_just_failed(run: Run, client: Host, status: int | None) -> None:
     """No outage is proved yet, so each of the late pulls has only its own check."""
-    scenario = with_slow_holder(Host(containerd=release), by_tag=False, clients=6)
+    scenario = with_slow_holder(client, by_tag=False, clients=6)
     failure = RegistryFault(status=status, at_s=START_S + 1, for_s=1000)
 
     outcome = run(replace(scenario, registry_faults=[failure], needs_login=False))

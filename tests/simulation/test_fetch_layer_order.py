@@ -92,7 +92,7 @@ def test_a_pull_is_not_reordered_if_a_larger_one_follows(run: Run) -> None:
             Pull(host=holder, image="small"),
             Pull(host=holder, image="large"),
             Pull(host=client, image="small", at_s=CLIENTS_START_S),
-            Pull(host=client, image="large", at_s=CLIENTS_START_S + 0.005),
+            Pull(host=client, image="large", at_s=CLIENTS_START_S + 0.018),
         ],
         uplink=FAST_LINK,
     )

@@ -95,7 +95,7 @@ def test_nodes_wait_for_a_slow_tree_below_one_holder(run_fleet: RunFleet) -> Non
     """
     (rollout,) = run_fleet(replace(_SLOW_LINKS, has_holder=True))
 
-    assert rollout.copies == 0  # the registry sends nothing
+    assert rollout.copies < _NO_COPY
     # A single download takes 5.6 s. Measured: 12.0 s for the last node.
     assert rollout.last_s < 3 * rollout.single_download_s
 

@@ -56,14 +56,14 @@ def test_a_root_frees_a_slot_for_its_own_image(run: Run) -> None:
 def test_a_layer_that_nobody_else_downloads_gets_a_slot(run: Run) -> None:
     """A host frees a slot for the one layer of its image that no other host downloads.
 
-    Both images have the same three base layers, which the root of "a" is already downloading. They take all slots of
-    the root of "b", while the last layer of "b" could be on its way too.
+    Both images are in one repository, and have the same three base layers, which the root of "a" is already
+    downloading. They take all slots of the root of "b", while the last layer of "b" could be on its way too.
     """
     root_of_a, root_of_b = range(2)
     base = [1 * MB] * 3
     scenario = Scenario(
         hosts=[_HOST_WITH_CONTAINERD_1, _HOST],
-        images=[Image("a", base=base, layers=[]), Image("b", base=base, layers=[1 * MB])],
+        images=[Image("a", base=base, layers=[]), Image("b", base=base, layers=[1 * MB], pushed_to="a")],
         pulls=[Pull(host=root_of_a, image="a"), Pull(host=root_of_b, image="b", at_s=0.2)],
         connection_speed=0.2 * MB,
     )

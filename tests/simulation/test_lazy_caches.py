@@ -1,16 +1,17 @@
 """Simulated pulls of an image of which another host, the *peer*, has the manifests, but no layer.
 
-Each host runs a *mirror*, from which its containerd pulls. If containerd discards layers after unpacking them, its
-mirror can still serve the manifest, but the layers must come from the registry. A *lazy cache*, such as Quay's proxy,
-has a layer only after it has been asked for the manifest, and so refuses. Each retry would fail the same way. So after
-such a failure, the mirror leaves the next attempt's manifest to the registry.
+Each host runs a *mirror*, from which its containerd pulls. If containerd discards layers after unpacking them, the
+layers must come from the registry. A *lazy cache*, such as Quay's proxy, has a layer only after it has been asked for
+the manifest. By default, each pull does ask. But the peer serves the manifest of an immutable name, so the cache
+refuses the layers, and each retry would fail the same way. So after such a failure, the mirror leaves the next
+attempt's manifest to the registry.
 
 With `Layout.WRAP`, the default, containerd asks the mirror once more if the registry fails. With `Layout.SINGLE`, it
 does not. From `lazy_from_s` on, the registry is an empty lazy cache. `OLD_CONTAINERD` and `NEW_CONTAINERD` are
 containerd 1.7 and 2.4. The random seeds of the simulation have no lazy caches, so these tests are the only ones.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 import pytest
@@ -18,6 +19,7 @@ import pytest
 from lab.simulation.pulls import Run
 from lab.simulation.pulls.scenario import (
     BACK_OFF_S,
+    IMMUTABLE_TAGS,
     MB,
     NEW_CONTAINERD,
     OLD_CONTAINERD,
@@ -38,9 +40,11 @@ _DISCARD_AT_S = 5.0
 _PULL_AT_S = 10.0
 
 
-def peer_without_layers(hosts: Sequence[Host], *, by_tag: bool = False, has_index: bool = False) -> Scenario:
+def peer_without_layers(
+    hosts: Sequence[Host], *, by_tag: bool = False, has_index: bool = False, options: Mapping[str, str] = IMMUTABLE_TAGS
+) -> Scenario:
     """Return a scenario in which these hosts pull an image of which host 0 has all but the layers."""
-    pulling = [replace(host, deletes_unused_blobs=True) for host in hosts]
+    pulling = [replace(host, options=options, deletes_unused_blobs=True) for host in hosts]
     later_pulls = [
         Pull(host=number, image="app", at_s=_PULL_AT_S, by_tag=by_tag) for number in range(1, len(hosts) + 1)
     ]
@@ -53,6 +57,16 @@ def peer_without_layers(hosts: Sequence[Host], *, by_tag: bool = False, has_inde
     )
 
 
+@pytest.mark.parametrize("by_tag", [False, True])
+def test_by_default_a_pull_from_a_lazy_cache_works_at_once(run_allowing_failures: Run, by_tag: bool) -> None:
+    hosts = [Host(containerd=OLD_CONTAINERD), Host(), Host(layout=Layout.SINGLE)]
+    scenario = peer_without_layers(hosts, by_tag=by_tag, has_index=True, options={})
+
+    _peer_pull, *client_pulls = run_allowing_failures(replace(scenario, lazy_from_s=_DISCARD_AT_S)).pulls
+
+    assert [pull.failures for pull in client_pulls] == [[]] * 3
+
+
 @pytest.mark.parametrize("release", [OLD_CONTAINERD, NEW_CONTAINERD])
 @pytest.mark.parametrize("layout", list(Layout))
 @pytest.mark.parametrize("by_tag", [False, True])
@@ -60,7 +74,7 @@ def peer_without_layers(hosts: Sequence[Host], *, by_tag: bool = False, has_inde
 def test_a_pull_from_a_lazy_cache_works_at_the_second_attempt(
     run_allowing_failures: Run, release: str, layout: Layout, by_tag: bool, has_index: bool
 ) -> None:
-    """A pull from a lazy cache works at its second attempt: by tag and by digest, and with or without an index."""
+    """This holds for an immutable tag or digest, with or without an index."""
     client = 1
     scenario = peer_without_layers([Host(containerd=release, layout=layout)], by_tag=by_tag, has_index=has_index)
 

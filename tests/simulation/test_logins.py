@@ -216,7 +216,7 @@ def test_pulls_with_the_same_secret_share_one_proof(simulator: Simulator) -> Non
     assert images_by_pod(outcome) == [["old"]] * 20
     assert max(outcome.seconds) < 12  # one proof takes 10 s
     # One pull makes the six checks of the proof. The other 19 check once before it, and once after it.
-    assert outcome.checks_with_secret == 6 + 19 * 2
+    assert sum(check.secret is not Secret.NONE for check in outcome.checks) == 6 + 19 * 2
 
 
 @pytest.mark.parametrize(
