@@ -170,6 +170,17 @@ def test_a_label_counts_while_the_blob_belongs_to_no_image(node: WatchedNode) ->
     assert node.repositories() == {PRIVATE}
 
 
+def test_a_label_does_not_count_before_the_image_with_its_port_is_walked(node: WatchedNode) -> None:
+    inventory = node.store.inventory
+    inventory.put_blob(LAYER.digest, ContentInfo(len(LAYER.content), sources=frozenset({PRIVATE, TENANT})))
+
+    inventory.put_image(Image("reg.test:5000/private:1", IMAGE.target, updated_at=1))
+    assert inventory.repositories(LAYER.digest) == {TENANT}
+
+    inventory.drop_image("reg.test:5000/private:1")
+    assert inventory.repositories(LAYER.digest) == {PRIVATE, TENANT}
+
+
 def test_a_download_tells_the_port_that_its_label_lacks(node: WatchedNode) -> None:
     node.store.put_blob(LAYER.content, sources=())
     node.store.inventory.record_download(LAYER.digest, PRIVATE_AT_PORT)
