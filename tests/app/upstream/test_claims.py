@@ -146,7 +146,7 @@ def test_the_only_peer_with_the_claim_may_be_slow(cluster: GrantingCluster) -> N
     reply_at_once = peer.reply
 
     def reply_late(body: bytes) -> bytes:
-        gevent.sleep(5)
+        cluster.pass_time(5)
         return reply_at_once(body)
 
     peer.reply = reply_late

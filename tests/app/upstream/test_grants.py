@@ -7,7 +7,6 @@ those with one pull secret. `test_logins.py` and `test_public_images.py` show ho
 import re
 from dataclasses import replace
 
-import gevent
 import pytest
 
 from app.config.values import shared_registry
@@ -150,7 +149,7 @@ def test_a_grant_serves_its_own_node_at_once_and_the_pool_when_that_is_known(clu
     assert _finds(holder, NODE)
 
     holder.write_pool("blue")
-    gevent.sleep(POLL_S)
+    cluster.pass_time(POLL_S)
 
     assert _finds(cluster.add_node(pool="blue"), NODE)
 
@@ -221,7 +220,7 @@ def test_records_that_can_not_be_read_grant_nothing(cluster: GrantingCluster) ->
     holder.replace_kubelet_records(_record(None))
 
     (holder.exchange_dir / GRANTS_FILE).unlink()
-    gevent.sleep(POLL_S)
+    cluster.pass_time(POLL_S)
 
     assert not _finds(holder, NODE)
     assert not _finds(cluster.add_node(), NODE)
@@ -287,7 +286,7 @@ def test_grants_are_advertised_anew_when_the_keys_change(cluster: GrantingCluste
     holder = _give_image_with_grant(cluster.add_node(keys=[b"old"]), EVERYBODY)
 
     holder.access.use([b"new"])
-    gevent.sleep(POLL_S)
+    cluster.pass_time(POLL_S)
 
     assert _finds(cluster.add_node(keys=[b"new"]), EVERYBODY)
     assert not _finds(cluster.add_node(keys=[b"old"]), EVERYBODY)

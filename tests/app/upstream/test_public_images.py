@@ -6,7 +6,6 @@ few, or the registry would take them for an attack. Each test begins at midnight
 
 from collections import Counter
 
-import gevent
 import pytest
 
 from app.content.values import Image
@@ -62,7 +61,7 @@ def test_only_a_check_that_gets_the_digest_earns_a_grant(cluster: GrantingCluste
     cluster.registry.reply = reply
     (holder,) = _add_holders(cluster, 1, IMAGE)
 
-    gevent.sleep(SETTLED_S)
+    cluster.pass_time(SETTLED_S)
 
     assert _checked_images(cluster) == [KEY]  # by its digest, since the tag may have moved to a public image
     assert holder.grants.own_grantees(KEY) == ({EVERYBODY} if reply is Reply.DIGEST else set())
@@ -74,7 +73,7 @@ def test_a_check_with_a_credential_of_the_node_earns_a_grant_only_for_its_pool(
 ) -> None:
     (holder,) = _add_holders(cluster, 1, IMAGE, hosts_toml=hosts_toml)
 
-    gevent.sleep(3 * DAY_S)
+    cluster.pass_time(3 * DAY_S)
 
     assert holder.grants.own_grantees(KEY) == {NODE}
     assert len(cluster.registry.checks) == 1  # no later check could show more
@@ -90,7 +89,7 @@ def test_a_host_that_gets_no_credential_is_asked_first(
     cluster.registry.reply = reply_without_credential
     (holder,) = _add_holders(cluster, 1, IMAGE, hosts_toml=CACHE_WITH_HEADER)
 
-    gevent.sleep(SETTLED_S)
+    cluster.pass_time(SETTLED_S)
 
     assert holder.grants.own_grantees(KEY) == {grantee}
 
@@ -100,7 +99,7 @@ def test_the_refusal_of_a_host_without_a_credential_does_not_pause_one_with_it(c
         _add_holders(cluster, 1, *_images(3), hosts_toml=CACHE_WITH_HEADER, pool=pool)[0] for pool in ("blue", "green")
     )
 
-    gevent.sleep(SETTLED_S)
+    cluster.pass_time(SETTLED_S)
 
     assert blue.grants.images_without_grant() == []
     assert green.grants.images_without_grant() == []
@@ -109,12 +108,12 @@ def test_the_refusal_of_a_host_without_a_credential_does_not_pause_one_with_it(c
 
 def test_a_node_of_another_pool_does_not_copy_the_grant_of_a_pool(cluster: GrantingCluster) -> None:
     _add_holders(cluster, 1, IMAGE, hosts_toml=WITH_HEADER, pool="blue")
-    gevent.sleep(SETTLED_S)
+    cluster.pass_time(SETTLED_S)
     cluster.registry.accepts_credentials = False
 
     (same_pool,) = _add_holders(cluster, 1, IMAGE, hosts_toml=WITH_HEADER, pool="blue")
     (other_pool,) = _add_holders(cluster, 1, IMAGE, hosts_toml=WITH_HEADER, pool="green")
-    gevent.sleep(SETTLED_S)
+    cluster.pass_time(SETTLED_S)
 
     assert same_pool.grants.own_grantees(KEY) == {NODE}
     assert other_pool.grants.own_grantees(KEY) == set()
@@ -123,11 +122,11 @@ def test_a_node_of_another_pool_does_not_copy_the_grant_of_a_pool(cluster: Grant
 def test_the_refusal_of_one_pool_does_not_pause_the_checks_of_another(cluster: GrantingCluster) -> None:
     cluster.registry.accepts_credentials = False
     _add_holders(cluster, 1, IMAGE, hosts_toml=WITH_HEADER, pool="green")
-    gevent.sleep(SETTLED_S)
+    cluster.pass_time(SETTLED_S)
     cluster.registry.accepts_credentials = True
 
     (holder,) = _add_holders(cluster, 1, IMAGE, hosts_toml=WITH_HEADER, pool="blue")
-    gevent.sleep(SETTLED_S)
+    cluster.pass_time(SETTLED_S)
 
     assert holder.grants.own_grantees(KEY) == {NODE}
 
@@ -141,7 +140,7 @@ def test_many_holders_make_about_two_checks_for_each_public_image(cluster: Grant
     images = _images(8)
     holders = _add_holders(cluster, 25, *images)
 
-    gevent.sleep(SETTLED_S)
+    cluster.pass_time(SETTLED_S)
 
     assert len(cluster.registry.checks) <= 2.5 * len(images)
     for holder in holders:  # each has a copy of the grant, since the node that has checked may go
@@ -151,12 +150,12 @@ def test_many_holders_make_about_two_checks_for_each_public_image(cluster: Grant
 def test_an_image_with_a_grant_is_not_checked_again_after_a_restart(cluster: GrantingCluster) -> None:
     cluster.registry.reply = Reply.DIGEST
     (holder,) = _add_holders(cluster, 1, IMAGE)
-    gevent.sleep(SETTLED_S)
+    cluster.pass_time(SETTLED_S)
 
     holder.restart_mirror()
     holder.public_images.start()
     holder.store_image(IMAGE)
-    gevent.sleep(SETTLED_S)
+    cluster.pass_time(SETTLED_S)
 
     assert len(cluster.registry.checks) == 1
 
@@ -165,7 +164,7 @@ def test_a_false_match_of_a_filter_makes_no_image_public(cluster: GrantingCluste
     cluster.add_node().matches_everything = True
     (holder,) = _add_holders(cluster, 1, IMAGE)
 
-    gevent.sleep(SETTLED_S)
+    cluster.pass_time(SETTLED_S)
 
     assert holder.grants.own_grantees(KEY) == set()
     assert len(cluster.registry.checks) == 1  # nor does the match count as a pause
@@ -184,7 +183,7 @@ def test_a_private_repository_gets_a_few_checks_a_day_from_the_whole_cluster(
     cluster.gossip_delay_s = 0.5
     _add_holders(cluster, 15, *_images(20))
 
-    gevent.sleep(3 * DAY_S - 60)
+    cluster.pass_time(3 * DAY_S - 60)
 
     checks_by_day = Counter(check.at // DAY_S for check in cluster.registry.checks)
     assert len(checks_by_day) == 3
@@ -196,18 +195,18 @@ def test_new_images_of_a_private_repository_cause_no_further_check(cluster: Gran
 
     for holder, image in zip(holders, _images(5), strict=True):
         holder.store_image(image, is_first_holder=True)
-        gevent.sleep(3600)
+        cluster.pass_time(3600)
 
     assert len(cluster.registry.checks) == 1
 
 
 def test_a_refusal_does_not_pause_other_repositories(cluster: GrantingCluster) -> None:
     (holder,) = _add_holders(cluster, 1, IMAGE)
-    gevent.sleep(SETTLED_S)
+    cluster.pass_time(SETTLED_S)
     cluster.registry.reply = Reply.DIGEST
 
     public = holder.store_image(OTHER_IMAGE, "a.test/library/redis")
-    gevent.sleep(SETTLED_S)
+    cluster.pass_time(SETTLED_S)
 
     assert holder.grants.own_grantees(public) == {EVERYBODY}
 
@@ -225,14 +224,14 @@ def test_an_image_is_checked_again_when_the_pause_ends(
 ) -> None:
     cluster.registry.reply = first_reply
     (holder,) = _add_holders(cluster, 1, IMAGE)
-    gevent.sleep(SETTLED_S)
+    cluster.pass_time(SETTLED_S)
     cluster.registry.reply = Reply.DIGEST
 
-    gevent.sleep(pause_s - 2 * SETTLED_S)
+    cluster.pass_time(pause_s - 2 * SETTLED_S)
     assert len(cluster.registry.checks) == 1
     (pause,) = holder.filter.keys
 
-    gevent.sleep(2 * SETTLED_S)
+    cluster.pass_time(2 * SETTLED_S)
     assert holder.grants.own_grantees(KEY) == {EVERYBODY}
     assert pause not in holder.filter.keys
 
@@ -245,12 +244,12 @@ def test_a_deleted_digest_does_not_hold_up_the_new_images_of_a_public_repository
     cluster.registry.reply = Reply.DIGEST
     cluster.registry.replies[key_of(deleted)] = Reply.HTTP_404
     (holder,) = _add_holders(cluster, 1, public)
-    gevent.sleep(SETTLED_S)
+    cluster.pass_time(SETTLED_S)
     holder.store_image(deleted)
-    gevent.sleep(SETTLED_S)
+    cluster.pass_time(SETTLED_S)
 
     holder.store_image(new)
-    gevent.sleep(SETTLED_S)
+    cluster.pass_time(SETTLED_S)
 
     assert holder.grants.images_without_grant() == [key_of(deleted)]
     assert _checked_images(cluster).count(key_of(deleted)) == 1
@@ -263,10 +262,10 @@ def test_a_deleted_digest_on_one_node_does_not_hold_up_the_public_images_of_othe
     cluster.registry.replies[key_of(deleted)] = Reply.HTTP_404
     for image in public, deleted:
         _add_holders(cluster, 1, image)
-        gevent.sleep(SETTLED_S)
+        cluster.pass_time(SETTLED_S)
 
     (holder,) = _add_holders(cluster, 1, new)
-    gevent.sleep(SETTLED_S)
+    cluster.pass_time(SETTLED_S)
 
     assert holder.grants.own_grantees(key_of(new)) == {EVERYBODY}
 
@@ -279,7 +278,7 @@ def test_the_first_holder_of_an_image_checks_it_at_once(cluster: GrantingCluster
     holder, *_others = _add_holders(cluster, 50)
 
     holder.store_image(IMAGE, is_first_holder=True)
-    gevent.sleep(CHECK_S + 0.1)
+    cluster.pass_time(CHECK_S + 0.1)
 
     assert holder.grants.own_grantees(KEY) == {EVERYBODY}
 
@@ -288,10 +287,10 @@ def test_a_new_image_is_checked_before_the_old_ones_that_are_due(cluster: Granti
     cluster.registry.reply = Reply.DIGEST
     (holder,) = _add_holders(cluster, 1)
     old_images = [holder.store_image(IMAGE, f"a.test/old-{number}") for number in range(100)]
-    gevent.sleep(2)
+    cluster.pass_time(2)
 
     new = holder.store_image(OTHER_IMAGE, is_first_holder=True)
-    gevent.sleep(2 * CHECK_S + 0.1)  # it waits for one running check
+    cluster.pass_time(2 * CHECK_S + 0.1)  # it waits for one running check
 
     assert holder.grants.own_grantees(new) == {EVERYBODY}
     assert len(holder.grants.images_without_grant()) > len(old_images) / 2
@@ -304,7 +303,7 @@ def test_containerd_1_earns_no_grant_and_is_asked_ever_more_rarely(cluster: Gran
     cluster.registry.reply = Reply.DIGEST
     (holder,) = _add_holders(cluster, 1, IMAGE, containerd_major=1)
 
-    gevent.sleep(DAY_S)
+    cluster.pass_time(DAY_S)
 
     assert holder.grants.own_grantees(KEY) == set()
     assert 0 < holder.impossible_checks < 20
@@ -313,10 +312,10 @@ def test_containerd_1_earns_no_grant_and_is_asked_ever_more_rarely(cluster: Gran
 def test_containerd_1_pauses_no_other_node_and_copies_its_grant(cluster: GrantingCluster) -> None:
     cluster.registry.reply = Reply.DIGEST
     (old,) = _add_holders(cluster, 1, IMAGE, containerd_major=1)
-    gevent.sleep(10)
+    cluster.pass_time(10)
 
     _add_holders(cluster, 1, IMAGE)
-    gevent.sleep(SETTLED_S)
+    cluster.pass_time(SETTLED_S)
 
     assert old.grants.own_grantees(KEY) == {EVERYBODY}
 
@@ -326,10 +325,10 @@ def test_containerd_1_pauses_no_other_node_and_copies_its_grant(cluster: Grantin
 
 def test_an_image_that_is_removed_is_not_checked_any_more(cluster: GrantingCluster) -> None:
     (holder,) = _add_holders(cluster, 1, IMAGE)
-    gevent.sleep(SETTLED_S)
+    cluster.pass_time(SETTLED_S)
 
     holder.remove_name(KEY)
-    gevent.sleep(3 * DAY_S)
+    cluster.pass_time(3 * DAY_S)
 
     assert len(cluster.registry.checks) == 1
 
@@ -339,7 +338,7 @@ def test_an_image_that_the_cluster_never_resolves_is_not_checked(cluster: Granti
     (holder,) = _add_holders(cluster, 1, admission=make_admission(strict=("strict.test/",)))
 
     holder.store_image(IMAGE, repository)
-    gevent.sleep(SETTLED_S)
+    cluster.pass_time(SETTLED_S)
 
     assert cluster.registry.checks == []
 
@@ -348,7 +347,7 @@ def test_an_image_that_needs_no_grant_is_not_checked(cluster: GrantingCluster) -
     (holder,) = _add_holders(cluster, 1, shared_prefixes=("shared.test/",))
 
     holder.store_image(IMAGE, "shared.test/web")
-    gevent.sleep(SETTLED_S)
+    cluster.pass_time(SETTLED_S)
 
     assert cluster.registry.checks == []
 
@@ -359,7 +358,7 @@ def test_a_registry_does_not_learn_the_name_of_an_imported_image(cluster: Granti
 
     holder.store.inventory.put_image(Image(f"{REPOSITORY}:v1", IMAGE.target, cluster.wall_clock(), is_imported=True))
     holder.store.report_changes()
-    gevent.sleep(SETTLED_S)
+    cluster.pass_time(SETTLED_S)
 
     assert holder.grants.images_without_grant() == [KEY]
     assert cluster.registry.checks == []
