@@ -265,7 +265,7 @@ def prepare_tag_request(client: Client, path: str) -> Script:
 
     def run() -> None:
         _ask_until_tag_is_resolved(client, tag_request)
-        client.send(grant_request, REPLY_TIMEOUT_S)
+        client.send(grant_request, REPLY_TIMEOUT_S, connect_timeout_s=REPLY_TIMEOUT_S)
 
     return run
 
