@@ -167,6 +167,16 @@ def test_with_many_layers_the_table_waits_longer_before_it_skips_any(node: Pulli
     assert pull.parts[first_layer.digest].is_skipped
 
 
+def test_a_manifest_from_the_registry_is_counted_before_the_store_reports_it(node: PullingNode) -> None:
+    node.record_request(query(Kind.MANIFEST, IMAGE.digest))
+    node.store.stop()  # so that the table sees only the file
+    node.store.put_blob(IMAGE.top.content, sources=())
+
+    node.pass_time(1)
+
+    assert node.metric("rykte_registry_bytes_total") == len(IMAGE.top.content)
+
+
 def test_a_false_size_in_a_manifest_is_not_counted(node: PullingNode) -> None:
     """A forged manifest can show containerd the true size, and us a huge one.
 
