@@ -296,6 +296,19 @@ class Release:
             timeout_s=60,
         )
 
+    def wait_until_granted(self, node: str, image: str) -> None:
+        """Wait until this node's mirror knows a holder of the image, and a grant that needs no pull secret.
+
+        Call this before an outage. A holder earns that grant only after its pull, and may need the registry for it.
+        """
+        self.wait_until_holder_is_known(node, image)
+        wait_until(
+            f"each pod of {node} could pull {image} in an outage",
+            lambda: self.ask_mirror(node, f"explain?image={image}")["outage"],
+            satisfies=lambda outage: outage["pods"] in ("everybody", "pool"),
+            timeout_s=60,
+        )
+
     def wait_until_mirrors_are_gone(self) -> None:
         wait_until_equal("the pods of the mirrors", self.mirror_pods, [], timeout_s=60)
 

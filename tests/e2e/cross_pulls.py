@@ -25,13 +25,13 @@ class CrossPulls:
                 pull(node, image)
             self._images_by_holder[name] = images
 
-    def wait_until_holders_are_known(self, rykte: Release) -> None:
-        """Wait until each mirror knows the images of the other nodes."""
+    def wait_until_granted(self, rykte: Release) -> None:
+        """Wait until each mirror knows the images of the other nodes, and their grants."""
         for node in self._cluster.nodes:
             for holder, images in self._images_by_holder.items():
                 if holder != node:
-                    # The news of a holder's last image arrives last.
-                    rykte.wait_until_holder_is_known(node, images[-1])
+                    for image in images:
+                        rykte.wait_until_granted(node, image)
 
     @contextmanager
     def running_without_failure(self) -> Iterator[None]:

@@ -133,11 +133,12 @@ def rykte(cluster: Cluster, original_certs_dirs: CertsDirs) -> Release:
     return Release(cluster, image, push_image=False)
 
 
-def start_pods_from_the_copy_of_n1(cluster: Cluster, repository: str) -> None:
+def start_pods_from_the_copy_of_n1(cluster: Cluster, rykte: Release, repository: str) -> None:
     """Start a pod with a new image on n1, and then one on each other node while the registry refuses all nodes."""
     image = push_runnable_image(cluster, repository).name
     cluster.run_pod(f"{repository}-n1", "n1", image)
     cluster.wait_for_pod(f"{repository}-n1")
+    rykte.wait_until_granted("n2", image)
 
     with registry_refusing(cluster, NODES):
         for node in ("n2", "n3"):
@@ -215,7 +216,7 @@ def test_pods_start_from_another_nodes_copy_while_the_registry_is_down(cluster: 
     # The nodes do discard layers: they lack those of Rykte's image, which they pulled before their mirror ran.
     assert not any(node.has_blob(rykte.first_layer_of_image) for node in cluster.nodes.values())
 
-    start_pods_from_the_copy_of_n1(cluster, "workload")
+    start_pods_from_the_copy_of_n1(cluster, rykte, "workload")
 
     assert rykte.bytes_from_peers("n2") > 0
     assert rykte.bytes_from_peers("n3") > 0
@@ -585,7 +586,7 @@ def test_an_image_volume_comes_from_a_peer_too(cluster: Cluster, rykte: Release)
     container_image = push_runnable_image(cluster, "reader").name
     pull(cluster.nodes["n1"], volume_image)
     pull(cluster.nodes["n2"], container_image)
-    rykte.wait_until_holder_is_known("n2", volume_image)
+    rykte.wait_until_granted("n2", volume_image)
 
     with registry_refusing(cluster, NODES):
         cluster.run_pod(
@@ -607,7 +608,7 @@ def test_a_mirror_outlives_its_containerd_and_serves_the_images_pulled_later(clu
     n1.crash_containerd()
     wait_until("n1 pulls again", lambda: n1.pull(image).outcome(), satisfies=lambda outcome: outcome.ok, timeout_s=60)
 
-    rykte.wait_until_holder_is_known("n2", image)
+    rykte.wait_until_granted("n2", image)
     with registry_refusing(cluster, NODES):
         pull(cluster.nodes["n2"], image)
     rykte.wait_until_ready()
@@ -632,7 +633,7 @@ def test_after_a_power_failure_a_mirror_serves_its_images_from_a_new_address(clu
 
     rykte.wait_until_ready()
     assert rykte.ready_pod_on("n3").address != old_address
-    rykte.wait_until_holder_is_known("n2", needed_later)
+    rykte.wait_until_granted("n2", needed_later)
     with registry_refusing(cluster, NODES):
         pull(cluster.nodes["n2"], needed_later)
 
@@ -776,7 +777,7 @@ def test_an_upgrade_with_surge_fails_no_pull_even_while_the_registry_is_down(clu
     rykte.ensure_installed(NODE_PORT_WITH_SURGE)
     old_pods = rykte.mirror_pod_names()
     cross_pulls = CrossPulls(cluster, "surge")
-    cross_pulls.wait_until_holders_are_known(rykte)
+    cross_pulls.wait_until_granted(rykte)
 
     with registry_refusing(cluster, NODES), cross_pulls.running_without_failure():
         rykte.install(NODE_PORT_WITH_SURGE | NEW_POD_ANNOTATION)
@@ -839,7 +840,7 @@ def test_the_chart_works_with_serf_agents_from_install_to_uninstall(
     }
 
     rykte.install(values)
-    start_pods_from_the_copy_of_n1(cluster, "by-serf")
+    start_pods_from_the_copy_of_n1(cluster, rykte, "by-serf")
 
     old_pods = rykte.mirror_pod_names()
     rykte.install(values | NEW_POD_ANNOTATION)

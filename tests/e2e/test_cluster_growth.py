@@ -93,10 +93,10 @@ def delete_added_nodes(cluster: Cluster) -> Iterator[None]:
 
 
 def push_image_held_by_n2(cluster: Cluster, rykte: Release, repository: str) -> PushedImage:
-    """Push an image and let n2 pull it. Wait until n1 has heard that n2 has the image."""
+    """Push an image and let n2 pull it. Wait until n1 has heard of that, and of the image's grant."""
     image = push_runnable_image(cluster, repository, WORKLOAD_LAYER_BYTES)
     pull(cluster.nodes["n2"], image.name)
-    rykte.wait_until_holder_is_known("n1", image.name)
+    rykte.wait_until_granted("n1", image.name)
     return image
 
 

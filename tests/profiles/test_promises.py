@@ -28,6 +28,7 @@ from app.oci.key import Digest
 from lab.images import build_image, tar_layer
 from lab.nodes.command import run
 from lab.nodes.cri import Call
+from lab.nodes.holders import wait_until_granted
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.node import Node
 from lab.nodes.upstream import LOGIN
@@ -87,9 +88,12 @@ def give_to_holder(cluster: Installation, name: str, image: Image) -> None:
     holder.collect_garbage()
     assert holder.has_whole(image)
 
+    repository = name.rpartition(":")[0]
+    references = [name, *(f"{repository}@{digest}" for digest in image.digests)]
+
     def unknown_references() -> list[str]:
         mirror_of_puller = cluster.nodes[PULLER].rykte
-        return [reference for reference in (name, *image.digests) if HOLDER not in mirror_of_puller.holders(reference)]
+        return [reference for reference in references if HOLDER not in mirror_of_puller.holders(reference)]
 
     wait_until_equal(f"the parts of {name} whose holder the puller does not know", unknown_references, [])
 
@@ -251,6 +255,7 @@ def give_holder_an_image_of_each_registry(cluster: Installation) -> dict[str, Im
         name = f"{registry}/needed:v1"
         images[name] = push_new_image(cluster, "needed", variant=name)
         give_to_holder(cluster, name, images[name])
+        wait_until_granted(images[name].digest, holder=cluster.nodes[HOLDER])
     return images
 
 
