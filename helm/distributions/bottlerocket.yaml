@@ -21,7 +21,8 @@ containerd:
     write: false
 access:
   # Bottlerocket's files lack the mirror's credential. So every client that reaches the registry port can read all images of
-  # the cluster, also private ones. Only the NetworkPolicy keeps other pods out, if the network plugin enforces it.
+  # the cluster, also private ones. The NetworkPolicy keeps other pods off the port, if the network plugin enforces it, but not
+  # containerd: a pod gets any image whose digest it knows, by writing the mirror's address into the image's name.
   # Bottlerocket has no setting for a header. A login in `credentials` is only a fallback for pulls without a secret or a
   # node's token, and a credential in the endpoint's path would appear in the events of any pod whose pull fails.
   open: true
