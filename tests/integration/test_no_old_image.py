@@ -64,6 +64,9 @@ _NO_SECRET = ""
 def shared_lab(release: Release) -> Iterator[Lab]:
     """Two running nodes, for which the repository `_STRICT` is strict at Docker Hub and at `HOST`."""
     with chart_lab(release, ("holder", "node")) as lab:
+        # Nobody listens at this address. Without it, each request to Docker Hub would wait for a name server.
+        with (lab.directory / "hosts").open("a") as etc_hosts:
+            etc_hosts.write("127.0.0.2 docker.io registry-1.docker.io\n")
         for node in lab.nodes.values():
             for name, server in _SERVERS.items():
                 node.rykte.options += (f"--strict-registry={name}/{_STRICT}",)
@@ -202,9 +205,7 @@ def test_other_spellings_of_a_strict_registry(shared_lab: Lab) -> None:
             host, spelling = hosts_and_spellings[number]
             repository = f"{_STRICT}/private-{number}"
             _, image = registries[host].push(repository)
-            # `watch-hosts` gives each spelling a file. With one for Docker Hub, checks would wait for a name server.
-            if host != "docker.io":
-                node.rykte.add_to_containerd(spelling)
+            node.rykte.add_to_containerd(spelling)  # `watch-hosts` gives each spelling a file
             pull_and_share_blobs(holder, f"{host}/{repository}:main", image, with_node=node)
 
             # Under the other spelling, the pulls fail. Under the usual name and with the secret, the image is there.
@@ -251,6 +252,7 @@ def test_a_strict_registry_sees_each_pull(shared_lab: Lab) -> None:
                 assert allowed_pull.ok, name
             if allowed_pull.ok:
                 assert "GET manifests" in requests_while_allowed, name
-            assert "GET blobs" not in requests_while_allowed, name
+            # A peer sends layers only under the spelling that it has them from.
+            assert ("GET blobs" in requests_while_allowed) == (spelling == HOST.upper()), name
 
         at_once(run_case, range(len(cases)))
