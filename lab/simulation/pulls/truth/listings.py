@@ -75,13 +75,13 @@ def _may_be_listed_as_failed(attempt: Attempt) -> bool:
     return attempt.ending is not Ending.DONE
 
 
-def _acceptable_names(failure: Attempt) -> set[str]:
-    """Return the names under which a failed attempt may be listed: "r/app:v1", "r/app" or "r/app@sha256:…".
+def _acceptable_names(attempt: Attempt) -> set[str]:
+    """Return the names under which an attempt may be found: "r/app:v1", "r/app" or "r/app@sha256:…".
 
     containerd stores an image's name only after a success, so the mirror may never learn the tag of a failure.
     """
-    names_with_digest = [f"{failure.repository}@{digest}" for digest in failure.manifests]
-    return {failure.name, failure.repository, *names_with_digest}
+    names_with_digest = [f"{attempt.repository}@{digest}" for digest in attempt.manifests]
+    return {attempt.name, attempt.repository, *names_with_digest}
 
 
 # -- Rule 2: the final entries are finished and true --
@@ -117,7 +117,9 @@ def _miscounted_successes(listing: Listing, attempts: Sequence[Attempt], name: s
     successes = _successes(attempts, name)
     downloads = [success for success in successes if success.is_needed]
     min_entries = _count_overlapping_as_one(downloads)
-    max_entries = len(successes)
+    # A digest also finds the pulls of its image by tag.
+    all_successes = [attempt for attempt in attempts if attempt.ending is Ending.DONE]
+    max_entries = sum(name in _acceptable_names(success) for success in all_successes)
 
     listed = _count_entries(listing, name, state="done")
     if not min_entries <= listed <= max_entries:
