@@ -13,7 +13,7 @@ from dataclasses import replace
 import pytest
 
 from lab.simulation.pulls import Run, Simulator
-from lab.simulation.pulls.fleet import Fleet
+from lab.simulation.pulls.costs import results_of_checks, rollouts_with_all_checks
 from lab.simulation.pulls.scenario import (
     MB,
     NEW_CONTAINERD,
@@ -25,7 +25,6 @@ from lab.simulation.pulls.scenario import (
     Host,
     Image,
     Mishap,
-    Outcome,
     Pull,
     RegistryFault,
     Scenario,
@@ -145,30 +144,32 @@ def test_a_pod_waits_for_the_only_holder_of_its_grant(run: Run, mishap: Mishap) 
     assert client_pull.seconds < 4
 
 
+def test_a_refused_pull_by_digest_is_not_listed_as_done(run: Run) -> None:
+    """The owner pulls by tag at the same moment, after which containerd has the image under its digest too."""
+    scenario = Scenario(
+        hosts=[Host()],
+        images=[SHOP],
+        pulls=[Pull(host=0, image="shop", by_tag=True)],
+        broken_pulls=[Pull(host=0, image="shop", secret=Secret.WRONG, max_failures=1)],
+        needs_login=True,
+        is_watched=True,
+    )
+
+    (entry,) = run(scenario).listings[0].entries
+
+    assert entry["image"].endswith("/shop:v1")
+
+
 # -- the checks without a secret must not look like an attack --
 
 
-def rollouts_with_all_checks(owner: Secret) -> Scenario:
-    """Return two rollouts from one repository to 20 hosts. The run lasts until each host's check has been due."""
-    scenario = Fleet(nodes=20, layers_mb=[0.1], rollouts=2).scenario()
-    earlier, *rolled_out = scenario.images
-    images = [replace(image, pushed_to="app", tags=[image.name], owner=owner) for image in rolled_out]
-    # A host waits for up to a second for each host of the cluster.
-    last_pull = replace(scenario.pulls[0], at_s=scenario.healed_s + len(scenario.hosts) + 2)
-    return replace(scenario, images=[earlier, *images], pulls=[*scenario.pulls, last_pull], needs_login=True)
-
-
-def results_of_checks(outcome: Outcome) -> list[bool]:
-    return [check.has_worked for check in outcome.checks if "/app@" in check.name]
-
-
 def test_a_rollout_checks_each_public_image_once(run: Run) -> None:
-    outcome = run(rollouts_with_all_checks(owner=Secret.NONE))
+    outcome = run(rollouts_with_all_checks(nodes=20, owner=Secret.NONE, rollouts=2))
 
     assert results_of_checks(outcome) == [True, True]
 
 
 def test_all_rollouts_from_a_private_repository_cause_one_refused_check(run: Run) -> None:
-    outcome = run(rollouts_with_all_checks(owner=Secret.RIGHT))
+    outcome = run(rollouts_with_all_checks(nodes=20, owner=Secret.RIGHT, rollouts=2))
 
     assert results_of_checks(outcome) == [False]

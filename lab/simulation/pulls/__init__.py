@@ -30,6 +30,7 @@ that the mirrors list their pulls correctly. `judge.py` adds limits on the time 
 
 **Large clusters.** Three modules build a scenario from a few figures: `fleet.py` for rollouts on many hosts, `cloud.py`
 for rollouts in a cloud, and `moved_tag.py` for outages. `fleet_world.py` runs them, with the CPU costs of `load.py`.
+`costs.py` prints the registry's requests in a rollout, and the size of a node's filter.
 """
 
 import os

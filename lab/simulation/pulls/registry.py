@@ -6,7 +6,7 @@ sends the bulk of each body from one shared buffer of zeros.
 
 import base64
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from socket import MSG_PEEK
@@ -58,7 +58,7 @@ class Registry:
         #: As a lazy cache, it has only the blobs with these digests. None if it has all.
         self._cached_digests: set[str] | None = None
         #: See `Outcome.registry_requests`.
-        self.request_counts: Counter[str] = Counter()
+        self.request_counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self._scenario = scenario
         self._first_byte_s = scenario.first_byte_s
         self.machine = Machine(ADDRESS[0], scenario.uplink, latency_s=0.005, connection_speed=scenario.connection_speed)
@@ -120,7 +120,7 @@ class Registry:
         """Respond to one request. Faults come first, then the login, and then the content."""
         method, path, _ = request.split(" ", 2)
         repository, kind, _reference = path.removeprefix("/v2/").rsplit("/", 2)
-        self.request_counts[f"{method} {kind}"] += 1
+        self.request_counts[repository][f"{method} {kind}"] += 1
         # containerd proves itself to Rykte with a token, which begins like this and must never leave the machine.
         assert "rykte_" not in request, "the registry has received the mirror's token"
         if self._first_byte_s:

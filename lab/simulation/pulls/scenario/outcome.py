@@ -11,6 +11,7 @@ Times are seconds from the moment at which the mirrors have started and met, and
 """
 
 import re
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum
@@ -162,8 +163,8 @@ class Outcome:
     cross_zone_bytes: int = 0
     #: By these, the mirrors have learned whether the registry is down, or whether an image is public.
     checks: list[Check] = field(default_factory=list)
-    #: The requests that the registry has got, including checks, by kinds such as "HEAD manifests" and "GET blobs".
-    registry_requests: dict[str, int] = field(default_factory=dict)
+    #: For each repository: the registry's requests, including checks, by kinds such as "HEAD manifests".
+    registry_requests: dict[str, Counter[str]] = field(default_factory=dict)
     applied_faults: list[AppliedFault] = field(default_factory=list)
     #: By the number of the host, if the scenario `is_watched`.
     listings: dict[int, Listing] = field(default_factory=dict)
