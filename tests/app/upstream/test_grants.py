@@ -181,6 +181,20 @@ def test_a_record_of_the_kubelet_is_a_grant(cluster: GrantingCluster, record: Ku
         assert {grantee for grantee in (EVERYBODY, NODE, WITH_SECRET) if _finds(node, grantee)} == grantees
 
 
+def test_a_secret_that_was_recorded_for_a_pull_by_the_pools_grant_opens_nothing(cluster: GrantingCluster) -> None:
+    """The kubelet takes any secret for a valid one if the pull has worked, although the registry has not seen it."""
+    holder = cluster.add_node()
+    holder.grants.record(holder.store_image(IMAGE), NODE)
+    puller = cluster.add_node()
+    cluster.pass_time(POLL_S)
+    assert puller.grants.admit_pod(KEY, lambda: SECRET) is None
+
+    puller.store_image(IMAGE)
+    puller.replace_kubelet_records(_record(SECRET))
+
+    assert puller.grants.own_grantees(KEY) == {NODE}
+
+
 def test_a_record_covers_the_index_above_its_config(cluster: GrantingCluster) -> None:
     holder = cluster.add_node()
     index = holder.store_image(build_index({"linux/amd64": IMAGE, "linux/arm64": OTHER_IMAGE}))
