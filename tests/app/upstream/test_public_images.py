@@ -255,6 +255,23 @@ def test_a_deleted_digest_does_not_hold_up_the_new_images_of_a_public_repository
     assert _checked_images(cluster).count(key_of(deleted)) == 1
 
 
+def test_deleted_digests_from_before_the_install_do_not_hold_up_the_current_image(cluster: GrantingCluster) -> None:
+    *deleted, current = _images(6)
+    cluster.registry.reply = Reply.HTTP_404
+    cluster.registry.replies[key_of(current)] = Reply.DIGEST
+    holders = [cluster.add_node() for _ in range(3)]
+    for image in (*deleted, current):
+        cluster.pass_time(1)
+        for holder in holders:
+            holder.store_image(image)
+
+    for holder in holders:
+        holder.public_images.start()
+    cluster.pass_time(SETTLED_S)
+
+    assert [holder.grants.own_grantees(key_of(current)) for holder in holders] == [{EVERYBODY}] * 3
+
+
 def test_a_deleted_digest_on_one_node_does_not_hold_up_the_public_images_of_others(cluster: GrantingCluster) -> None:
     """The node with the deleted digest has no other image of the repository, so to it the repository looks private."""
     public, deleted, new = _images(3)
