@@ -144,6 +144,9 @@ def test_a_pod_waits_for_the_only_holder_of_its_grant(run: Run, mishap: Mishap) 
     assert client_pull.seconds < 4
 
 
+# -- the list of pulls --
+
+
 def test_a_refused_pull_by_digest_is_not_listed_as_done(run: Run) -> None:
     """The owner pulls by tag at the same moment, after which containerd has the image under its digest too."""
     scenario = Scenario(
@@ -158,6 +161,23 @@ def test_a_refused_pull_by_digest_is_not_listed_as_done(run: Run) -> None:
     (entry,) = run(scenario).listings[0].entries
 
     assert entry["image"].endswith("/shop:v1")
+
+
+def test_each_refused_attempt_counts_once(run: Run) -> None:
+    """From the second attempt on, the outage is known, so the mirror refuses before and after the registry."""
+    scenario = Scenario(
+        hosts=[Host()],
+        images=[SHOP],
+        pulls=[Pull(host=0, image="shop")],
+        broken_pulls=[Pull(host=0, image="shop", at_s=START_S, secret=Secret.WRONG, max_failures=3)],
+        registry_faults=[SERVER_ERRORS],
+        needs_login=True,
+        is_watched=True,
+    )
+
+    outcome = run(scenario)
+
+    assert outcome.listings[0].counted_failures == 3
 
 
 # -- the checks without a secret must not look like an attack --
