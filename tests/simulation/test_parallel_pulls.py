@@ -287,7 +287,8 @@ def test_an_outage_costs_a_busy_node_no_attempt(run_truthfully: Run, options: Ma
 def test_two_roots_download_their_common_base_once(simulator: Simulator, run_truthfully: Run, delay_s: float) -> None:
     """Two hosts each download one image for both, and the images' common base is still downloaded once.
 
-    The host that downloads an image is its *root*. The two request the layers of the base in opposite orders.
+    The host that downloads an image is its *root*. The two request the layers of the base in opposite orders. Both
+    images are in one repository, since hosts share nothing across repositories.
     """
     web_root, api_root = range(2)
     forwards = range(8)
@@ -295,7 +296,7 @@ def test_two_roots_download_their_common_base_once(simulator: Simulator, run_tru
     base = [3 * MB + number for number in range(8)]
     scenario = Scenario(
         hosts=[Host(layer_order=forwards), Host(layer_order=backwards)],
-        images=[Image("web", layers=[1000], base=base), Image("api", layers=[1000], base=base)],
+        images=[Image("web", layers=[1000], base=base), Image("api", layers=[1000], base=base, pushed_to="web")],
         pulls=[
             Pull(host=web_root, image="web"),
             Pull(host=api_root, image="api"),

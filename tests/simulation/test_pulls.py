@@ -155,12 +155,12 @@ def test_roots_of_different_images_do_not_block_each_other(run: Run) -> None:
 
 
 def test_roots_with_a_common_base_do_not_await_each_other(run: Run) -> None:
-    """Two roots don't wait for each other's copy of a layer that both images have."""
+    """Two roots don't wait for each other's copy of a layer that both images have, in the same repository."""
     root_of_a, root_of_b = range(2)
     base = [5 * MB] * 4
     scenario = Scenario(
         hosts=[Host(containerd=OLD_CONTAINERD, options=NO_DEADLINE)] * 2,
-        images=[Image("a", layers=[1 * MB], base=base), Image("b", layers=[1 * MB], base=base)],
+        images=[Image("a", layers=[1 * MB], base=base), Image("b", layers=[1 * MB], base=base, pushed_to="a")],
         pulls=[
             Pull(host=root_of_a, image="a"),
             Pull(host=root_of_b, image="b"),
