@@ -451,14 +451,14 @@ def test_a_secret_that_may_read_only_the_index_earns_nothing_beside_the_owners_p
     registry.on_request = refuse_the_tenants_manifest_when_the_owner_has_begun
     tenants_pull = Call(owners.holder.containerd.socket, "PullImage", name, timeout_s=60, login=TENANT)
     wait_until("the tenant's pull asks for the manifest", tenant_has_index.is_set)
-    owners.hold(name, image)
+    # Both pulls may hold the manifest when the owner's requests it. Then the owner earns no grant either.
+    assert_gets(owners.holder, name, image, LOGIN)
     assert not tenants_pull.outcome().ok
+    owners.wait_until_shared(name, image)
 
     fail_before_the_login(registry)
 
-    index = by_digest(name, registry.digest_of("private"))
-    assert_lacks_grant(owners.node, index, image, TENANT)
-    assert_gets(owners.node, index, image, LOGIN)
+    assert_lacks_grant(owners.node, by_digest(name, registry.digest_of("private")), image, TENANT)
 
 
 def pull_with_hidden_secret(node: Node, registry: ScriptedRegistry, name: str) -> None:
