@@ -70,7 +70,7 @@ def _print_seed(outcome: Outcome, judgement: Judgement) -> None:
     scenario = outcome.scenario
     cluster = f"{len(scenario.hosts)} hosts, {scenario.size / MB:.0f} MB"
     if scenario.broken_pulls:
-        cluster += f", {len(scenario.broken_pulls)} with a broken pod"
+        cluster += f", {len(scenario.broken_pulls)} broken pods"
     faults = ", ".join(scenario.troubles) or "no fault"
     figures = f"{max(outcome.seconds, default=0):.1f} s, {outcome.copies:.2f} copies"
 

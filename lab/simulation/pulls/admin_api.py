@@ -42,6 +42,7 @@ def read_mirror_view(mirror: Mirror) -> dict[str, Any]:
     return {
         "status": _get(mirror, "/api/v1/status").json,
         "doctor": _get(mirror, "/api/v1/doctor").json,
+        "members": _get(mirror, "/api/v1/members").json["members"],
         "metrics": _get(mirror, "/metrics").text,
     }
 

@@ -82,7 +82,7 @@ def filter_size(images: int) -> None:
         outcome = simulator.run(_typical_node(images))
 
     (at_s,) = outcome.scenario.look_times_s
-    members = outcome.mirror_views[at_s, "n1"]["status"]["members"]
+    members = outcome.mirror_views[at_s, "n1"]["members"]
     (keys,) = (member["keys"] for member in members if member["node"] == "n0")
     for nodes in 100, 5000:
         print(f"{keys} keys, {2 ** log2_for(keys, nodes) // 8 // 1024} KiB in a cluster of {nodes} nodes")

@@ -156,8 +156,8 @@ class Outcome:
     log: list[str] = field(default_factory=list)
     #: What a mirror has said about the whole cluster: its responses for `/api/v1/nodes` and `pulls`, merged.
     cluster_views: dict[Look, Any] = field(default_factory=dict)
-    #: What a mirror has said about itself: its "status", "doctor" and "metrics". These also depend on the real machine,
-    #: such as its paths.
+    #: What a mirror has said about itself: its "status", "doctor", "members" and "metrics". These also depend on the
+    #: real machine, such as its paths.
     mirror_views: dict[Look, Any] = field(default_factory=dict)
     #: What hosts have sent to other zones.
     cross_zone_bytes: int = 0
