@@ -129,7 +129,7 @@ def test_the_root_skips_its_cell(run: Run) -> None:
     scenario = Scenario(
         hosts=[Host(link=25 * MB)] * 6,
         hosts_per_cell=2.9,  # a cluster is divided only if it has more hosts than two cells
-        images=[Image("base", layers=[1 * MB], base=base), Image("app", layers=[8 * MB], base=base)],
+        images=[Image("base", layers=[1 * MB], base=base, pushed_to="app"), Image("app", layers=[8 * MB], base=base)],
         pulls=[
             *(Pull(host=host, image="base") for host in others),
             Pull(host=root, image="app", at_s=5),
