@@ -83,7 +83,7 @@ def test_an_open_node_checks_no_registry_for_an_unknown_image(
 ) -> None:
     """An *open* node demands no credential, so anybody can send it an image's name.
 
-    That must not make its containerd contact a host of the sender's choice. `outcome.checks` counts the mirrors'
+    That must not make its containerd contact a host of the sender's choice. `outcome.checks` lists the mirrors'
     checks.
     """
     # An image that needs a grant would be checked once it has arrived, to learn whether it is public.
@@ -93,7 +93,7 @@ def test_an_open_node_checks_no_registry_for_an_unknown_image(
 
     outcome = simulate(Scenario(hosts, [SMALL_IMAGE], pulls, registry_faults=[outage]))
 
-    assert (outcome.checks > 0) is is_checked
+    assert bool(outcome.checks) is is_checked
 
 
 @pytest.mark.parametrize(
