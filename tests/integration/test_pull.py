@@ -201,19 +201,23 @@ def test_a_mirror_serves_old_and_new_images_after_containerd_restarts(lab: Lab):
     lab.upstream.push(old, "team/restart", "old")
     lab.upstream.push(new, "team/restart", "new")
     node.pull("team/restart:old")
+    wait_until_granted(old.digest, holder=node)
 
     node.containerd.process.kill()
     lab.start_containerds(node.name)
     node.pull("team/restart:new")
-    for image in old, new:
-        wait_until_granted(image.digest, holder=node)
 
-    lab.upstream.process.stop()
     wait_until_served("team/restart:old", *old.digests, holder=node, at=lab.nodes_except(node))
     wait_until_served("team/restart:new", *new.digests, holder=node, at=lab.nodes_except(node))
-    for puller, image in (lab.nodes["n2"], new), (lab.nodes["n3"], old):
-        puller.pull(f"team/restart@{image.digest}")
-        assert puller.has_whole(image)
+
+    # A pull that comes before the mirror has connected again earns no grant, so the registry must approve this one.
+    requests = lab.upstream.requests_during(lambda: lab.nodes["n2"].pull(f"team/restart@{new.digest}"))
+    assert lab.nodes["n2"].has_whole(new)
+    assert [request for request in requests if "/blobs/" in request.path] == []
+
+    lab.upstream.process.stop()
+    lab.nodes["n3"].pull(f"team/restart@{old.digest}")
+    assert lab.nodes["n3"].has_whole(old)
     assert node.rykte.process.is_running()
     assert node.rykte.process.pid == mirror_pid
 
