@@ -75,6 +75,7 @@ def hosts(shared_lab: Lab) -> Iterator[HostPair]:
                 f"--docker-socket={host.docker.socket}",
                 "--immutable-tags=@",  # Docker notices no outage, so its digests need this
                 f"--stale-tags=/{STALE_REPOSITORY}",
+                f"--shared-registry={REGISTRY}/{STALE_REPOSITORY}",  # Docker's pulls earn no grant
             )
         shared_lab.start_upstream()
         shared_lab.start_mirrors("n1", "n2")
