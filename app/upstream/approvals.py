@@ -6,6 +6,9 @@ the images that nobody seems to pull. So the registry gets the GET of each manif
 
 - The cluster has resolved the pull's name, as in an outage. It then *opens* that image's manifests for the pull.
 - Docker Hub decides at the HEAD, and counts each GET against its limit of pulls.
+
+A request does not say whose pull it is, so an open manifest is open to the node's other pulls of that repository too.
+They still need the approval of their HEAD. containerd would skip their GET anyway once the first pull has the manifest.
 """
 
 from collections.abc import Callable

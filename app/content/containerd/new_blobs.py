@@ -2,10 +2,9 @@
 
 Other nodes may be waiting for it. The next *listing* of all blobs (listing.py) would find it, but may be minutes away.
 
-**The problem.** All namespaces of containerd share one directory of files, and we serve only one namespace. A file says
-neither whose it is, nor which repository it came from. containerd's *record* of the blob says both, but it is late: 3
-to 11 ms after the file, up to 40 ms during a pull (measured with 1.x and 2.3), and seconds on a busy disk. The record's
-labels, which name the repositories, come later still.
+**The problem.** All namespaces of containerd share one directory of files, and we serve only one namespace. A file does
+not say whose it is. containerd's *record* of the blob does, but it is late: 3 to 11 ms after the file, up to 40 ms
+during a pull (measured with 1.x and 2.3), and seconds on a busy disk. The record's labels come later still.
 
 **Lookups.** So we start a *lookup*: a greenlet that pauses, asks for the record, and repeats that with growing pauses.
 It ends when the record has labels, or after at most 2.7 s of pauses. What we do depends on what we know of the file:
@@ -47,7 +46,7 @@ log = structlog.get_logger()
 # The pauses of a lookup, one before each request.
 #: The blob is not served until we have its record, so we ask early and often.
 _UNKNOWN_FILE_PAUSES_S = (0.001, 0.001, 0.002, 0.004, 0.008, 0.016, 0.03, 0.1, 0.5, 2.0)
-#: A manifest's labels have its repositories, confirmations and grants, for which other nodes may wait.
+#: A manifest's labels have its confirmations and grants, for which other nodes may wait.
 MANIFEST_PAUSES_S = (0.004, 0.008, 0.016, 0.03, 0.1, 0.5, 2.0)
 #: A layer's labels are not urgent, and each request takes time from others while many layers arrive.
 _LAYER_PAUSES_S = (0.03, 0.1, 0.5, 2.0)
@@ -197,7 +196,7 @@ class NewBlobs:
                 del self._lookups[lookup.digest]
 
     def _ask_until_labelled(self, lookup: _RecordLookup) -> None:
-        """Ask after each pause, until the record has the labels with the blob's repositories."""
+        """Ask after each pause, until the record has containerd's source labels."""
         while lookup.remaining_pauses_s:
             gevent.sleep(lookup.remaining_pauses_s.popleft())
             record = self._request_record(lookup)

@@ -148,30 +148,28 @@ def test_the_first_image_that_contains_a_blob_decides_its_media_type(store: Mini
     assert store.inventory.media_type(IMAGE.config.digest) == "odd"
 
 
-def test_a_blob_gets_repositories_from_both_images_and_labels(store: MinimalStore) -> None:
+def test_a_blob_gets_the_repositories_of_all_its_images(store: MinimalStore) -> None:
     layer = IMAGE.layers[0].digest
     store.put_image(NAME, IMAGE)
 
     store.put_name(f"other.test:5000/x/y@{IMAGE.digest}", IMAGE.target)
-    store.inventory.put_blob(IMAGE.config.digest, ContentInfo(ANY_SIZE, sources=frozenset({("labelled.test", "z")})))
     assert store.inventory.repositories(layer) == {REPOSITORY, ("other.test:5000", "x/y")}
-    assert ("labelled.test", "z") in store.inventory.repositories(IMAGE.config.digest)
 
     store.inventory.drop_image(NAME)
     assert store.inventory.repositories(layer) == {("other.test:5000", "x/y")}
 
 
-def test_only_a_full_listing_removes_a_repository_that_came_from_a_label(store: MinimalStore) -> None:
+def test_only_a_full_listing_removes_a_label(store: MinimalStore) -> None:
     digest = Digest.of(b"x")
     without_labels = ContentInfo(ANY_SIZE)
     store.inventory.put_blob(digest, ContentInfo(ANY_SIZE, sources=frozenset({REPOSITORY})))
 
     store.inventory.put_blob(digest, without_labels)
-    assert store.inventory.repositories(digest) == {REPOSITORY}
+    assert store.inventory.contents[digest].sources == {REPOSITORY}
 
     store.inventory.begin_listing()
     store.inventory.end_listing({digest: without_labels}, images=[])
-    assert store.inventory.repositories(digest) == frozenset()
+    assert not store.inventory.contents[digest].sources
 
 
 # -- names --

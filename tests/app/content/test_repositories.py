@@ -1,10 +1,11 @@
 """Tests for `Inventory.repositories`, which says in which repositories a node serves and advertises a blob.
 
-A blob does not say where it is from. The inventory learns that from three things:
+A blob does not say where it is from. The inventory learns that from two things:
 
 - the *name* of an image that has the blob, if the blob was there when containerd stored that name
 - the request with which containerd has *downloaded* it
-- containerd's *label* on the blob, which lacks the registry's port
+
+containerd's *label* on the blob does not count, since it lacks the registry's port.
 
 The times are seconds. `node.reported` has the repositories as a watcher knows them, which asks at each notification.
 """
@@ -16,7 +17,7 @@ import pytest
 from app.content.values import ContentInfo, Image, Repository
 from app.oci.key import Digest, Key, Tag
 from lab.fakes.store import FakeStore
-from lab.images import TestImage, build_image, build_index
+from lab.images import TestBlob, TestImage, build_image, build_index
 
 PRIVATE = ("reg.test", "private")
 PRIVATE_AT_PORT = ("reg.test:5000", "private")
@@ -38,8 +39,14 @@ class WatchedNode:
     def pull(self, name: str, image: TestImage, *, at: float, label: Repository | None = None) -> None:
         """Store all blobs of the image, and a second later its name."""
         for blob in image.blobs.values():
-            self.store.put_blob(blob.content, sources=[label] if label else [], committed_at=at)
+            self.store.put_blob(blob.content, sources=(), committed_at=at)
+            if label:
+                self.put_label(blob, label)
         self.store.put_name(name, image.target, updated_at=at + 1)
+
+    def put_label(self, blob: TestBlob, label: Repository) -> None:
+        self.store.inventory.put_blob(blob.digest, ContentInfo(len(blob.content), frozenset({label})))
+        self.store.report_changes()
 
     def plant_index(self, *, at: float) -> None:
         self.store.put_blob(PLANTED.top.content, sources=[TENANT], committed_at=at)
@@ -128,7 +135,7 @@ def test_a_planted_index_gets_none_of_the_blobs_that_arrive_later(node: WatchedN
     assert {node.repositories(digest) for digest in IMAGE.blobs} == {frozenset({PRIVATE})}
 
 
-def test_a_label_that_a_planted_name_contradicts_does_not_count(node: WatchedNode) -> None:
+def test_a_label_does_not_count_although_a_planted_name_agrees_with_it(node: WatchedNode) -> None:
     """The tenant has the same host and path without a port, which is how containerd labels the private image."""
     node.store.put_blob(PLANTED.top.content, sources=[PRIVATE], committed_at=10)
     node.store.put_name("reg.test/private:1", PLANTED.target, updated_at=11)
@@ -162,32 +169,29 @@ def test_a_late_blob_leaves_a_repository_with_the_only_name_that_counts_for_it(n
 # -- downloads and labels --
 
 
-def test_a_label_counts_while_the_blob_belongs_to_no_image(node: WatchedNode) -> None:
+def test_a_label_alone_gives_a_blob_no_repository(node: WatchedNode) -> None:
+    """It may be from `PRIVATE_AT_PORT`, by a pull that has begun before the mirror's start."""
     node.store.put_blob(LAYER.content, sources=())
+
+    node.put_label(LAYER, PRIVATE)
+
     assert not node.repositories()
 
-    node.store.put_blob(LAYER.content, sources=[PRIVATE])
-    assert node.repositories() == {PRIVATE}
 
+def test_the_label_of_a_deleted_image_gives_its_layer_no_repository(node: WatchedNode) -> None:
+    node.pull("reg.test:5000/private:1", IMAGE, at=10, label=PRIVATE)
 
-def test_a_label_does_not_count_before_the_image_with_its_port_is_walked(node: WatchedNode) -> None:
-    inventory = node.store.inventory
-    inventory.put_blob(LAYER.digest, ContentInfo(len(LAYER.content), sources=frozenset({PRIVATE, TENANT})))
+    node.store.drop_image("reg.test:5000/private:1")
 
-    inventory.put_image(Image("reg.test:5000/private:1", IMAGE.target, updated_at=1))
-    assert inventory.repositories(LAYER.digest) == {TENANT}
-
-    inventory.drop_image("reg.test:5000/private:1")
-    assert inventory.repositories(LAYER.digest) == {PRIVATE, TENANT}
+    assert not node.repositories()
 
 
 def test_a_download_tells_the_port_that_its_label_lacks(node: WatchedNode) -> None:
-    node.store.put_blob(LAYER.content, sources=())
-    node.store.inventory.record_download(LAYER.digest, PRIVATE_AT_PORT)
+    node.store.put_blob(LAYER.content, sources=[PRIVATE_AT_PORT])
 
-    node.store.put_blob(LAYER.content, sources=[PRIVATE, TENANT])
+    node.put_label(LAYER, PRIVATE)
 
-    assert node.repositories() == {PRIVATE_AT_PORT, TENANT}
+    assert node.repositories() == {PRIVATE_AT_PORT}
 
 
 def test_a_download_does_not_count_for_a_later_copy_of_the_blob(node: WatchedNode) -> None:

@@ -20,7 +20,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from app.content.values import Image, Repository
+from app.content.values import ContentInfo, Image, Repository
 from app.node.tracker import Tracker
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key, parse_image_name
@@ -358,17 +358,15 @@ def test_a_label_without_the_port_is_not_advertised_for_a_registry_with_one() ->
     ],
 )
 def test_a_label_does_not_admit_an_image_excluded_by_its_port(admission: Admission) -> None:
-    """The label `reg.test/app` looks admitted, but the image's name shows that it stands for `reg.test:5000/app`."""
+    """The label `reg.test/app` looks admitted, but stands for `reg.test:5000/app`."""
     node = TrackedNode(admission)
     image = build_image()
     node.store.put_image("reg.test:5000/app:1", image)
     for blob in image.blobs.values():
-        node.store.put_blob(blob.content, sources=[("reg.test", "app")])
-    assert node.advertised == set()
+        node.store.inventory.put_blob(blob.digest, ContentInfo(len(blob.content), frozenset({("reg.test", "app")})))
+    node.store.report_changes()
 
-    # No image's name contradicts the label of another repository, so that label counts.
-    node.store.put_blob(image.manifest.content, sources=[("reg.test", "another")])
-    assert node.advertised == {blob_fingerprint(image.digest, ("reg.test", "another"))}
+    assert node.advertised == set()
 
 
 # -- a *strict* registry must approve each pull, so nodes share its layers and configs, but no manifests or tags --

@@ -316,16 +316,16 @@ def test_the_first_blob_of_a_node_is_found_by_a_lookup_although_its_directory_is
 
 
 def test_a_lookup_goes_on_until_the_record_has_its_labels(node: Node) -> None:
-    """containerd writes the labels after the record, and `--registry-filter` needs them."""
+    """containerd writes the labels after the record."""
     node.start_and_watch()
     digest = node.containerd.put_blob_without_labels(b"layer")
     node.watcher.wait_for_blobs(digest)
-    assert not node.store.inventory.repositories(digest)
+    assert not node.store.contents[digest].sources
 
     node.containerd.put_labels(digest)
     node.wait_until_lookups_end()
 
-    assert node.store.inventory.repositories(digest) == {REPOSITORY}
+    assert node.store.contents[digest].sources == {REPOSITORY}
     assert node.containerd.record_request_count == 2
 
 
@@ -516,7 +516,8 @@ def test_an_old_file_does_not_let_a_name_count_for_a_layer_that_another_pull_has
 
     node.start_and_list()
 
-    assert node.store.inventory.repositories(digest) == private
+    assert digest in node.store.contents
+    assert not node.store.inventory.repositories(digest)
 
 
 # -- grants, which are labels of a manifest --
