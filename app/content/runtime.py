@@ -13,6 +13,9 @@ from app.oci.key import Digest, Key
 class RuntimeView:
     """The optional part of `ContentStore` (store.py), which inherits these methods."""
 
+    #: Whether the builders that use the mirror download into this store, as Docker's does. Others have their own.
+    has_builder = False
+
     # -- running downloads ----------------------------------------------------
 
     def ingests(self) -> Iterable[Digest]:

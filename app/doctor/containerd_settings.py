@@ -18,6 +18,7 @@ from typing import Any, Self
 
 from app.config.config import DEFAULT_CERTS_DIR, Config
 from app.config.values import seconds
+from app.content.containerd.api import DOCKER_NAMESPACE
 from app.doctor.containerd_files import (
     INVALID_VALUE_ERRORS,
     ContainerdConfigFile,
@@ -27,7 +28,7 @@ from app.doctor.containerd_files import (
     read_with_imports,
 )
 from app.doctor.diagnosis import Finding
-from app.doctor.docker import DOCKER_CERTS_DIR, DOCKER_NAMESPACE
+from app.doctor.docker import DOCKER_CERTS_DIR
 
 #: What a finding calls the origin of the settings that containerd has reported itself.
 RUNNING_CONFIGURATION = "containerd's running configuration"

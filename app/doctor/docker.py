@@ -23,8 +23,6 @@ from app.doctor.diagnosis import Finding, join_names
 from app.doctor.hosts_file import InspectedFile, read_file_for, url_authority
 from app.hosts.schema import WRITTEN_BY_RYKTE, connection_options, server_options
 
-#: The namespace of containerd in which Docker keeps its images.
-DOCKER_NAMESPACE = "moby"
 #: The only directory in which Docker looks for hosts.toml files.
 DOCKER_CERTS_DIR = Path("/etc/docker/certs.d")
 _INFO_TIMEOUT_S = 3.0

@@ -14,10 +14,10 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from enum import Enum, auto
 
+from app.content.containerd.api import DOCKER_NAMESPACE
 from app.content.containerd.connection import NotServed
 from app.content.values import NotFound, StoreError
 from app.doctor.diagnosis import Finding, Result, Skipped, Topic
-from app.doctor.docker import DOCKER_NAMESPACE
 from app.doctor.network import Network
 from app.oci.key import DOCTOR_REGISTRY
 from app.registry.doctor import DOCTOR_REPOSITORY

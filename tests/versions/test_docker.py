@@ -59,7 +59,9 @@ class HostPair:
         image = Image.of(repository, mebibytes * MEBIBYTE, 1000)
         self.lab.upstream.push(image, repository, "v1")
         by(self.holder, repository)
-        wait_until_known(*image.digests, holder=self.holder.node, at=self.puller.node)
+        # A bare digest is looked up among the images' names, and a build stores none for its base image.
+        parts = (f"{REGISTRY}/{repository}@{digest}" for digest in image.digests)
+        wait_until_known(*parts, holder=self.holder.node, at=self.puller.node)
         return image
 
 

@@ -96,6 +96,16 @@ def test_the_request_of_another_client_gives_a_blob_no_repository(node: PullingN
     assert not _has_layer_in(node, OTHER)
 
 
+def test_a_download_of_dockers_builder_has_the_repository_of_its_request(node: PullingNode) -> None:
+    """It stores no name for a base image, so nothing else would tell the repository."""
+    node.store.has_builder = True
+    _request(node, APP, LAYER, BUILDER)
+
+    node.commit(LAYER)
+
+    assert node.store.inventory.repositories(LAYER.digest) == {APP}
+
+
 def test_a_request_for_a_shared_layer_goes_to_the_pull_of_its_repository(node: PullingNode) -> None:
     pull = node.begin_pull(IMAGE)
     _begin_other_pull(node)
