@@ -23,7 +23,6 @@ Of the questions below, only the first and the last look at the streaks of pull 
 | `is_suspect`               | any streak, and the last pull was left unresolved  | required for the next two          |
 | `is_failing_for_real_name` | any streak, and not only for random names          | check a request at `Entry.SINGLE`  |
 | `has_slow_outage`          | there is an outage, and its checks take long       | check before containerd asks       |
-| `drops_packets`            | there is a slow outage, without any connection     | make a request's first check short |
 | `outage_report`            | an outage is registry-wide, or behind the login    | the status says "down"             |
 """
 
@@ -45,8 +44,7 @@ MIN_OUTAGE_S = 10.0
 #: Our own time limit of a check, for containerd before 2.3, which may never end its wait. It must be far longer
 #: than a slow pull that works: each dead address of the registry or its token service costs such a pull 15 s.
 CHECK_TIMEOUT_S = 100.0
-#: The time limit of a *short* check, which is used where a long wait would gain nothing. For example, each pull would
-#: otherwise wait for 30 s while the registry accepts no connections.
+#: The time limit of a *short* check, which is used where a long wait would gain nothing, as for a digest.
 SHORT_CHECK_TIMEOUT_S = 5.0
 CHECK_INTERVAL_S = 2.0  # between two checks that fail, until they prove an outage
 OUTAGE_CHECK_INTERVAL_S = 10.0  # between two checks in an outage
@@ -223,11 +221,6 @@ class RegistryHealth:
                 return False
 
         return streak.last_duration_s > SHORT_CHECK_TIMEOUT_S and self.has_outage(name, ANONYMOUS, now)
-
-    def drops_packets(self, name: Key, now: float) -> bool:
-        """Return whether there is a slow outage, and the registry's latest check could not even connect."""
-        streak = self._live_streak(WHOLE_REGISTRY, ANONYMOUS, now)
-        return streak is not None and streak.last_report.accepts_no_connection and self.has_slow_outage(name, now)
 
     def outage_report(self, now: float) -> CheckReport | None:
         """Return the latest report of an outage of the whole registry, or of a recent one behind the login."""
