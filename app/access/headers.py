@@ -16,6 +16,9 @@ FORCE = "Rykte-Force"
 
 #: How many seconds ago the registry confirmed the tag. Absent if unknown.
 TAG_AGE = "Rykte-Tag-Age"
+#: A `TagState`, such as `outdated=12.500, import, platform="linux/amd64"`. It can only make a peer refuse an image, or
+#: spare it a look at the image's platform. So it needs no proof, which mirrors without this header would not accept.
+TAG_STATE = "Rykte-Tag-State"
 #: The number of large bodies that the responding node is sending to mirrors.
 LOAD = "Rykte-Load"
 #: Shows that the response comes from a node with the cluster's key.

@@ -1,47 +1,72 @@
-"""Reads an image's platform and date from its config (OCI image spec, config.md). Pure."""
+"""Says what an image is for a platform: which of its manifests containerd would take. Its callers do the reading."""
 
-from datetime import UTC, datetime
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import msgspec
 
-from app.oci.platform import ANY_PLATFORM, platform_name
+from app.content.values import NotFound
+from app.content.walk import MAX_MANIFEST_BYTES, ReadManifest, manifests_for
+from app.oci.key import Digest
+from app.oci.platform import ANY_PLATFORM, platform_name, runnable_platforms
 
-#: Reproducible builds claim to be from 1970 or 1980. A date before this one says nothing.
-_EARLIEST_BUILD_AT = datetime(2001, 1, 1, tzinfo=UTC).timestamp()
 #: WebAssembly, and data for an image volume, need no particular processor.
 _NEUTRAL_ARCHITECTURES = ("wasm", "unknown")
 
 
-class ImageConfig(NamedTuple):
-    #: `ANY_PLATFORM` if it names none, as artifacts do.
-    platform: str = ANY_PLATFORM
-    #: The Unix time of the build, or None if the config has no useful date.
-    built_at: float | None = None
+class Build(NamedTuple):
+    """What an image is for a node. Two images with the same config are the same build."""
+
+    #: The best of the node's platforms that it has, or None if it does not run there.
+    platform: str | None
+    #: Its config and then its layers, if they are known.
+    parts: Sequence[Digest] = ()
+
+    @property
+    def config(self) -> Digest | None:
+        return self.parts[0] if self.parts else None
 
 
 class _ConfigFields(msgspec.Struct):
     os: str | None = None
     architecture: str | None = None
-    created: str | None = None
 
 
-def parse_image_config(content: bytes | None) -> ImageConfig:
-    """Never raises. A missing or invalid config counts as empty, and containerd will report it."""
+def find_build(
+    target: Digest,
+    read_manifest: ReadManifest,
+    read_config: Callable[[Digest], bytes | None],
+    platforms: Sequence[str] = (),
+) -> Build:
+    """Return what an index or manifest is for the first of the `platforms` that it has, by default this node's.
+
+    Raises `NotFound` if the target can't be read, and what the two readers raise.
+    """
+    top = read_manifest(target)
+    if top is None:
+        raise NotFound(f"no node has delivered {target}")
+
+    # An index may list a platform that nobody has imported. We then find no manifest, and the image lacks it.
+    for platform in platforms or runnable_platforms():
+        for _, manifest in manifests_for(target, platform, read_manifest):
+            build = Build(platform, [part.digest for part in manifest.children])
+
+            # containerd believes the platform that an index lists. If it lists none, the config decides, and a config
+            # without a platform runs anywhere.
+            if top.is_index and platform in top.platforms:
+                return build
+            config = manifest.children[0]
+            content = read_config(config.digest) if config.size <= MAX_MANIFEST_BYTES else None
+            if _platform_in_config(content) in (platform, ANY_PLATFORM):
+                return build
+    return Build(platform=None)
+
+
+def _platform_in_config(content: bytes | None) -> str:
+    """A missing or invalid config counts as one without a platform, and containerd will report it."""
     try:
         fields = msgspec.json.decode(content or b"", type=_ConfigFields)
     except (ValueError, RecursionError, msgspec.DecodeError):
-        return ImageConfig()
-
+        return ANY_PLATFORM
     is_neutral = fields.architecture in _NEUTRAL_ARCHITECTURES
-    platform = ANY_PLATFORM if is_neutral else platform_name(fields.os, fields.architecture)
-    return ImageConfig(platform, _parse_date(fields.created))
-
-
-def _parse_date(text: str | None) -> float | None:
-    """Return a date of RFC 3339 as a Unix time, or None if it is missing, invalid or says nothing."""
-    try:
-        built_at = datetime.fromisoformat(text or "").timestamp()
-    except (ValueError, OverflowError):
-        return None
-    return built_at if built_at >= _EARLIEST_BUILD_AT else None
+    return ANY_PLATFORM if is_neutral else platform_name(fields.os, fields.architecture)

@@ -7,7 +7,7 @@ store that keeps them serves its complete blobs, but shares no running download,
 from collections.abc import Iterable, Mapping, Sequence
 
 from app.content.values import Ingest, NotFound, PullSecret, Sandbox
-from app.oci.key import Digest, Key
+from app.oci.key import Digest
 
 
 class RuntimeView:
@@ -38,7 +38,7 @@ class RuntimeView:
         return False
 
     # -- calls of containerd --------------------------------------------------
-    # In `ContainerdStore`, all but `save_confirmation` switch greenlets and raise `StoreError`.
+    # In `ContainerdStore`, all of them switch greenlets and raise `StoreError`.
 
     def leases(self) -> Mapping[str, float]:
         """Return the id of each temporary lease, and its Unix time of creation.
@@ -67,9 +67,3 @@ class RuntimeView:
     def try_resolve(self, name: str, timeout_s: float, secret: PullSecret | None, host_dir: str) -> str:  # noqa: ARG002
         """Let containerd resolve a name, and return its error, or "". See `ContainerdApi.try_resolve`."""
         return ""
-
-    def save_confirmation(self, tag: Key, manifest: Digest, at: float) -> None:
-        """Record that the registry said at the Unix time `at` that the tag points to this manifest.
-
-        It later shows in `ContentInfo.confirmations`. This call neither waits nor raises.
-        """

@@ -21,6 +21,9 @@ HASHES = 11
 #: A larger one would not fit the 16-bit length in `antientropy.py`.
 MIN_LOG2 = 14
 MAX_LOG2 = 18
+#: With more keys, even the largest filter is *overfull*. It matches 0.05 % of all other keys at this number, 6 % at
+#: 36,000, and 27 % at 59,000.
+MAX_KEYS = (1 << MAX_LOG2) // 16
 
 _FORMAT_VERSION = 1
 _HEADER = struct.Struct(">BBB")  # version, log2 of the bits, positions per key

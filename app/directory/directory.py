@@ -25,7 +25,7 @@ from random import Random
 from typing import NamedTuple
 
 from app.directory import bloom
-from app.directory.bloom import Bloom
+from app.directory.bloom import MAX_KEYS, Bloom
 from app.directory.index import FilterIndex
 from app.directory.own_filter import REBUILD_DELAY_S, REBUILD_INTERVAL_S
 from app.directory.replica import Replica
@@ -238,6 +238,10 @@ class Directory:
     def candidates(self, fingerprint: int) -> list[Member]:
         """Return the live peers that may have the key, including suspect ones."""
         return [self.peers[origin].member for origin in self.index.match(fingerprint)]
+
+    def overfull_names(self) -> set[str]:
+        """Return the peers that have so many keys that their filters match many others too."""
+        return {peer.member.name for peer in self.peers.values() if peer.estimated_keys > MAX_KEYS}
 
     def sample(self, fingerprint: int, maximum: int, rng: Random, own_zone: str) -> list[Member]:
         """Return up to `maximum` random candidates. Those in this node's zone come first."""

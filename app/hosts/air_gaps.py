@@ -3,7 +3,7 @@
 A registry is in an air gap if its hosts.toml is known and valid, and no host but the mirror resolves its tags, as after
 `rykte mirror add --no-upstream`. So a cache that resolves tags is a registry, and an unknown file is no air gap.
 
-In an air gap, operators *import* images on some nodes, and nobody stands behind the mirror. So the newest build decides
+In an air gap, operators *import* images on some nodes, and nobody stands behind the mirror. So the imports decide
 what a tag means (`app/fetch/search/builds.py`), and errors say what has to be imported (`app/registry/hints.py`).
 """
 
@@ -11,6 +11,7 @@ from collections.abc import Callable
 from math import inf
 
 from app.hosts.routes import Routes
+from app.signals import Signal
 
 #: The files are read at most this often, since each request for a tag and each declined download asks.
 _ROUTES_TTL_S = 1.0
@@ -24,6 +25,8 @@ class AirGaps:
         self._clock = clock
         self._routes = Routes()
         self._read_at = -inf
+        #: Sent within a question, if the files then show an air gap that they did not show before.
+        self.found: Signal[[]] = Signal()
 
     def has(self, registry: str) -> bool:
         """Return whether this registry is in an air gap."""
@@ -35,6 +38,13 @@ class AirGaps:
 
     def _recent_routes(self) -> Routes:
         if self._clock() - self._read_at >= _ROUTES_TTL_S:
+            known = _air_gap_directories(self._routes)
             self._routes = self._read_routes()
             self._read_at = self._clock()
+            if _air_gap_directories(self._routes) - known:
+                self.found.send()
         return self._routes
+
+
+def _air_gap_directories(routes: Routes) -> set[str]:
+    return {directory for directory, route in routes.by_directory.items() if route.is_air_gap}

@@ -11,15 +11,18 @@ Paths and headers are built from parsed values, so no unchecked text of a client
 """
 
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from urllib.parse import quote
 
-from app.access.headers import LOAD, TAG_AGE
+from werkzeug.http import dump_header, parse_dict_header
+
+from app.access.headers import LOAD, TAG_AGE, TAG_STATE
 from app.content.values import Descriptor
 from app.oci.key import Digest, InvalidName, Key
+from app.oci.platform import own_platform
 from app.peers.errors import Declined, PeerError
 from app.peers.http_message import ResponseHead
-from app.source import Kind
+from app.source import NO_TAG_STATE, Kind, TagState, older
 
 _VALID_MEDIA_TYPE = re.compile(r"[A-Za-z0-9][A-Za-z0-9!#$&^_.+-]{0,126}/[A-Za-z0-9][A-Za-z0-9!#$&^_.+-]{0,126}")
 _VALID_TAG_AGE = re.compile(r"[0-9]{1,12}(\.[0-9]{1,9})?")
@@ -35,6 +38,12 @@ class Hit:
     age_s: float | None
     #: How many large bodies the peer is sending to mirrors.
     load: int = 0
+    tag_state: TagState = NO_TAG_STATE
+
+    def after(self, seconds: float) -> "Hit":
+        """Return what the peer would say this much later."""
+        tag_state = self.tag_state._replace(outdated_s=older(self.tag_state.outdated_s, seconds))
+        return replace(self, age_s=older(self.age_s, seconds), tag_state=tag_state)
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +107,7 @@ def read_answer(key: Key, head: ResponseHead, offset: int = 0) -> Answer:
         return ProbeFailure("answered with 200, but without Content-Length")
 
     descriptor = Descriptor(digest, offset + length, _media_type_in(head))
-    return Hit(descriptor, _tag_age_in(head), _load_in(head))
+    return Hit(descriptor, _parse_age(head.headers.get(TAG_AGE.lower())), _load_in(head), _tag_state_in(head))
 
 
 def _digest_in(head: ResponseHead, key: Key) -> Digest | ProbeFailure:
@@ -128,9 +137,35 @@ def _media_type_in(head: ResponseHead) -> str:
     return media_type if _VALID_MEDIA_TYPE.fullmatch(media_type) else ""
 
 
-def _tag_age_in(head: ResponseHead) -> float | None:
-    text = head.headers.get(TAG_AGE.lower(), "")
-    return float(text) if _VALID_TAG_AGE.fullmatch(text) else None
+def _parse_age(text: str | None) -> float | None:
+    return float(text) if text and _VALID_TAG_AGE.fullmatch(text) else None
+
+
+def tag_state_header(state: TagState) -> str:
+    """Return the value of the header `TAG_STATE`, which is empty for the usual state."""
+    fields: dict[str, str | None] = {}
+    if state.outdated_s is not None:
+        fields["outdated"] = f"{state.outdated_s:.3f}"
+    if state.is_import:
+        fields["import"] = None
+    if state.is_native:
+        fields["platform"] = own_platform()
+    return dump_header(fields)
+
+
+def _tag_state_in(head: ResponseHead) -> TagState:
+    text = head.headers.get(TAG_STATE.lower())
+    if text is None:
+        return NO_TAG_STATE
+    fields = parse_dict_header(text)
+
+    # In an air gap, a node's mark is about its own platform. Its index may still have the latest build for ours.
+    is_foreign = fields.get("platform", own_platform()) != own_platform()
+    return TagState(
+        outdated_s=None if is_foreign else _parse_age(fields.get("outdated")),
+        is_import="import" in fields,
+        is_native="platform" in fields and not is_foreign,
+    )
 
 
 def _load_in(head: ResponseHead) -> int:

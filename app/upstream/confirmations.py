@@ -1,73 +1,123 @@
-"""Records when the registry last resolved a tag to a digest. Such an event is called a *confirmation*.
+"""What this node knows about the image that it has for a tag: how recent it is, and whether the tag has moved on.
 
-In an outage, nodes may have different digests for the same tag, and the one with the latest confirmation wins.
+In an outage, nodes may have different digests for the same tag. Each keeps up to three times for its own:
 
-The timestamp of containerd's image record can't serve for this. An import changes it too, and so does a pull whose tag
-the cluster has resolved, so an old image could look new. The mirror therefore saves each confirmation with the manifest
-in containerd. There it survives a restart of the mirror, and is deleted with the image.
+- Its *confirmation*: when the registry last resolved the tag to this digest. The latest confirmation wins.
+- Its *mark*: when the registry confirmed another digest to a peer (`moves.py`). A winner with a later mark is refused.
+- In an air gap, its *import*: when the operator set the tag on this node (`imports.py`). That counts as a confirmation.
+
+The timestamp of containerd's image record can't serve as a confirmation. An import changes it too, and so does a pull
+whose tag the cluster has resolved, so an old image could look new. The mirror therefore saves the times with the
+manifest in containerd. There they survive a restart of the mirror, and are deleted with the image.
 
 The time of a confirmation comes from the first of three places that has one: our memory, the store, or a guess from the
 manifest's download. The guess is for images that were pulled before the mirror was installed, or while it was away.
-
-An air gap has no registry to confirm anything. There, the time at which an image first came to the cluster takes that
-place, and decides between images whose own dates don't (`app/fetch/search/builds.py`).
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from app.content.store import ContentStore
-from app.content.values import Image
+from app.content.values import Image, TagEvent
 from app.hosts.air_gaps import AirGaps
 from app.limited_dict import LimitedDict
 from app.oci.key import Digest, Key, has_repository
+from app.oci.platform import own_platform
+from app.source import TagState
 
-#: In place of a time: the registry has never confirmed the tag, as far as anybody knows. Unlike a missing record, this
-#: is a result, which is saved and rules out the guess.
-_NEVER = 0.0
+#: In place of a time: the event has never happened, as far as anybody knows. Unlike a missing record, this is a result,
+#: which is saved and rules out a guess.
+NEVER = 0.0
 #: A confirmation that lies at most this far in the future is still taken for a recent one.
 _MAX_CLOCK_ERROR_S = 60.0
-#: Maximum size of each table in memory. Older confirmations are read from the store.
+#: Maximum size of each table in memory. Older times are read from the store.
 _MAX_KEPT = 4096
+#: Before it had a label for imports, the mirror saved the time of an imported manifest as its confirmation, at each
+#: pull. Its responses added their duration to that, which stays below this.
+_MAX_OLD_IMPORT_ERROR_S = 1.0
 
 
 @dataclass(eq=False)
 class Confirmations:
-    """The latest confirmation of each tag and digest on this node."""
+    """The times of each tag and digest on this node. They are Unix times, as exact as the store: to a millisecond."""
 
     store: ContentStore
     clock: Callable[[], float]  # wall clock in seconds
     air_gaps: AirGaps
-    _in_memory: LimitedDict[tuple[Key, Digest], float] = field(
+    #: With None, the store's time is being deleted.
+    _in_memory: LimitedDict[tuple[TagEvent, Key, Digest], float | None] = field(
         default_factory=lambda: LimitedDict(_MAX_KEPT), init=False
     )
     #: The set of manifests that pulls through this mirror have named. Their download is no basis for a guess.
     _pulled_manifests: LimitedDict[Digest, None] = field(default_factory=lambda: LimitedDict(_MAX_KEPT), init=False)
 
+    # -- questions --
+
     def age_s(self, tag: Key, image: Image) -> float | None:
         """Return how long ago the registry confirmed that the tag means this image. None if that is unknown."""
-        confirmed_at = self._confirmed_at(tag, image)
-
-        # A node that has pulled the tag from peers has recorded their time, so that its copy does not look newer.
-        if confirmed_at == _NEVER and self.air_gaps.has(tag.registry):
-            manifest = self.store.contents.get(image.target.digest)
-            confirmed_at = manifest.committed_at if manifest and manifest.committed_at else _NEVER
-
+        confirmed_at = max(self._confirmed_at(tag, image), self.imported_at(tag, image) or NEVER)
         age_s = self.clock() - confirmed_at
-        if confirmed_at == _NEVER:
-            return None
 
         # After the clock was set back, a confirmation can lie in the future. With the age 0, it would win every outage.
-        if age_s < -_MAX_CLOCK_ERROR_S:
+        if confirmed_at == NEVER or age_s < -_MAX_CLOCK_ERROR_S:
             return None
         return max(0.0, age_s)
 
+    def state(self, tag: Key, image: Image) -> TagState:
+        """Return what a peer must know about this node's image for the tag, beside its age. May switch greenlets."""
+        digest = image.target.digest
+        marked_at = self.time_of(TagEvent.OUTDATED, tag, digest)
+        is_air_gap = self.air_gaps.has(tag.registry)
+        return TagState(
+            outdated_s=None if marked_at is None else max(0.0, self.clock() - marked_at),
+            is_import=self.imported_at(tag, image) is not None,
+            is_native=is_air_gap and self.store.config_for(digest, own_platform()) is not None,
+        )
+
+    def imported_at(self, tag: Key, image: Image) -> float | None:
+        """Return when the operator has set this tag on this node. None if a pull has, or if this is no air gap."""
+        if not self.air_gaps.has(tag.registry):
+            return None
+        if image.is_imported:
+            return image.updated_at
+
+        digest = image.target.digest
+        saved_at = self.time_of(TagEvent.IMPORTED, tag, digest)
+        if saved_at is not None:
+            return saved_at or None
+
+        # Each pull leaves a confirmation, so `ctr images tag` has set a name without one.
+        confirmed_at = self._confirmed_at(tag, image)
+        if confirmed_at == NEVER:
+            return image.updated_at
+
+        # This name was last pulled through an earlier version. A copy has then saved a time from before its download.
+        manifest = self.store.contents.get(digest)
+        stored_at = round(manifest.committed_at or NEVER, 3) if manifest else NEVER
+        is_saved = self._saved_time(TagEvent.CONFIRMED, tag, digest) is not None
+        return stored_at if is_saved and 0 <= confirmed_at - stored_at < _MAX_OLD_IMPORT_ERROR_S else None
+
+    def time_of(self, event: TagEvent, tag: Key, digest: Digest) -> float | None:
+        """Return the time that was recorded for this event, which may be `NEVER`."""
+        return self._in_memory.get((event, tag, digest), self._saved_time(event, tag, digest))
+
+    def _saved_time(self, event: TagEvent, tag: Key, digest: Digest) -> float | None:
+        manifest = self.store.contents.get(digest)
+        return None if manifest is None else manifest.tag_times.get((event, tag.fingerprint))
+
+    # -- recording --
+
     def record_confirmation(self, tag: Key, digest: Digest, age_s: float | None) -> None:
         """Record that the registry confirmed the tag `age_s` ago, to this node or a peer. None means never."""
-        confirmed_at = _NEVER if age_s is None else self.clock() - age_s
-        self._in_memory[tag, digest] = round(confirmed_at, 3)  # as exact as the store
-        self.settle_guess(digest)
-        self.save(tag, digest)
+        confirmed_at = NEVER if age_s is None else self.clock() - age_s
+        self._in_memory[TagEvent.CONFIRMED, tag, digest] = round(confirmed_at, 3)
+        self.settle_guess(digest)  # before the label, which would rule out the guess for another tag
+        self._save_time(TagEvent.CONFIRMED, tag, digest)
+
+    def record_time(self, event: TagEvent, tag: Key, digest: Digest, at: float | None) -> None:
+        """Record when the event has happened, or with None delete its time."""
+        self._in_memory[event, tag, digest] = None if at is None else round(at, 3)
+        self._save_time(event, tag, digest)
 
     def settle_guess(self, digest: Digest) -> None:
         """Save the guess for this manifest's tag now, and make none later, since a pull through the mirror names it.
@@ -78,58 +128,57 @@ class Confirmations:
         # The guess applies only to the image's first tag, so we skip the others, of which there may be thousands.
         inventory = self.store.inventory
         first_tag = min(inventory.tags(digest), key=lambda tag: inventory.resolve(tag).created_at, default=None)
-        if first_tag is not None and (first_tag, digest) not in self._in_memory:
-            self._in_memory[first_tag, digest] = self._confirmed_at(first_tag, inventory.resolve(first_tag))
-            self.save(first_tag, digest)
+        if first_tag is not None and (TagEvent.CONFIRMED, first_tag, digest) not in self._in_memory:
+            guess = self._confirmed_at(first_tag, inventory.resolve(first_tag))
+            self.record_time(TagEvent.CONFIRMED, first_tag, digest, guess)
 
         self._pulled_manifests[digest] = None
 
     def save(self, tag: Key, digest: Digest) -> None:
-        """Write the tag's confirmation to the store, unless the store has it already.
+        """Write the tag's times to the store, unless the store has them already.
 
-        The store can't save it before it has the manifest, so call this again when containerd has stored the image.
+        The store can't save them before it has the manifest, so call this when containerd has stored the image.
         """
-        in_store = self._read_from_store(tag, digest)
-        in_memory = self._in_memory.get((tag, digest))
-        if in_memory is not None:
-            if in_memory != in_store:
-                self.store.save_confirmation(tag, digest, in_memory)
-            return
+        for event in TagEvent:
+            self._save_time(event, tag, digest)
 
         # No confirmation is known for a manifest that came through the mirror, so save "never". After a restart, the
         # mirror would otherwise take the time of the manifest's download for a confirmation.
-        if in_store is None and digest in self._pulled_manifests:
-            self.store.save_confirmation(tag, digest, _NEVER)
+        if self.time_of(TagEvent.CONFIRMED, tag, digest) is None and digest in self._pulled_manifests:
+            self.store.save_tag_time(TagEvent.CONFIRMED, tag, digest, NEVER)
+
+    def _save_time(self, event: TagEvent, tag: Key, digest: Digest) -> None:
+        at = self.time_of(event, tag, digest)
+        if at != self._saved_time(event, tag, digest):
+            self.store.save_tag_time(event, tag, digest, at)
+
+    # -- the guess --
 
     def _confirmed_at(self, tag: Key, image: Image) -> float:
-        digest = image.target.digest
-        recorded_at = self._in_memory.get((tag, digest), self._read_from_store(tag, digest))
+        recorded_at = self.time_of(TagEvent.CONFIRMED, tag, image.target.digest)
         if recorded_at is not None:
             return recorded_at
         return round(self._guess_confirmed_at(tag, image), 3)
 
-    def _read_from_store(self, tag: Key, digest: Digest) -> float | None:
-        manifest = self.store.contents.get(digest)
-        return None if manifest is None else manifest.confirmations.get(tag.fingerprint)
-
     def _guess_confirmed_at(self, tag: Key, image: Image) -> float:
-        """Return when the manifest was stored, if a pull of this tag has brought it unseen by a mirror, or `_NEVER`."""
+        """Return when the manifest was stored, if a pull of this tag has brought it unseen by a mirror, or `NEVER`."""
         digest = image.target.digest
         manifest = self.store.contents.get(digest)
         if manifest is None:
-            return _NEVER
+            return NEVER
 
         # A mirror has seen a pull of this image, and would have recorded a confirmation of this tag.
-        if manifest.confirmations or digest in self._pulled_manifests:
-            return _NEVER
+        has_confirmation = any(event is TagEvent.CONFIRMED for event, _ in manifest.tag_times)
+        if has_confirmation or digest in self._pulled_manifests:
+            return NEVER
 
         # A pull labels the manifest with its repository. That alone proves no pull, because k3s and RKE2 give their
         # imports such a label too.
         if image.is_imported or not has_repository(manifest.sources, tag):
-            return _NEVER
+            return NEVER
 
         # A tag that somebody has added by hand is not the image's first name.
         is_first_name = all(
             image.created_at <= other.created_at for other in self.store.inventory.images_with_target(digest)
         )
-        return manifest.committed_at if is_first_name and manifest.committed_at else _NEVER
+        return manifest.committed_at if is_first_name and manifest.committed_at else NEVER

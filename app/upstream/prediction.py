@@ -45,6 +45,8 @@ class PullPredictor:
     digest: Digest | None
     #: Whether that is a peer's image without a manifest for this node's platform.
     lacks_platform: bool
+    #: Why the cluster would refuse that image; see `LatestTag.refusal`.
+    refusal: str | None = None
 
     # -- now --
 
@@ -65,7 +67,7 @@ class PullPredictor:
                 False, "the tag matches --immutable-tags, but the peers' image is for other platforms"
             )
 
-        if request.has_holder and action.is_resolution_by_cluster:
+        if request.has_holder and action.is_resolution_by_cluster and self.refusal is None:
             reasons = {
                 TagAction.RESOLVE_IMMUTABLE: f"the {self._noun} matches --immutable-tags",
                 TagAction.RESOLVE_OUTAGE: f"{registry} is down",
@@ -98,7 +100,7 @@ class PullPredictor:
             return "this is an air gap, so every pod may have the image"
         if self.lacks_platform:
             return f"this is an air gap, and no node has the tag for {own_platform()}"
-        return f"this is an air gap, so the newest build for {own_platform()} wins"
+        return f"this is an air gap, so the imports for {own_platform()} decide"
 
     # -- in an outage --
 
@@ -108,6 +110,8 @@ class PullPredictor:
         if self.digest is None or not self._predict_action(request, is_down=True).is_resolution_by_cluster:
             return OutagePrediction("nobody", f"no pod could pull it, since {self._describe_obstacle(request)}")
 
+        if self.refusal is not None:
+            return OutagePrediction("nobody", f"no pod could pull it, since {self.refusal}")
         if not self.rule.needs_grant(self.name):
             option = "--shared-registry" if self.rule.grants.is_shared(self.name) else "--immutable-tags"
             return OutagePrediction("everybody", f"every pod could pull it, since {option} covers it")
@@ -140,6 +144,8 @@ class PullPredictor:
 
     def _describe_obstacle(self, request: TagRequest) -> str:
         """Say why the cluster does not resolve the name in an outage."""
+        if self.refusal is not None and not request.has_other_protocol:
+            return "the tag has moved to an image that no running mirror has"
         with_one_protocol = replace(request, has_other_protocol=False)
         if request.has_holder and self._predict_action(with_one_protocol, is_down=True).is_resolution_by_cluster:
             return "the cluster does not resolve this tag while its mirrors have different protocol versions"

@@ -16,6 +16,9 @@ In each function, `at` is the node whose mirror is asked, or several nodes.
 from collections.abc import Iterable
 from functools import partial
 
+from app.content.containerd.records import tag_label
+from app.content.values import TagEvent
+from app.oci.key import parse_image_name
 from lab.nodes.node import Node
 from lab.nodes.upstream import REGISTRY
 from lab.waiting import DEFAULT_TIMEOUT_S, wait_until
@@ -76,6 +79,21 @@ def wait_until_granted(digest: str, *, holder: Node | Iterable[Node]) -> None:
         lambda: {node.name: node.grant_count(digest) for node in holders},
         satisfies=lambda counts: any(counts.values()),
     )
+
+
+def wait_until_marked(holder: Node, name: str, *, is_marked: bool = True) -> None:
+    """Wait until the holder has saved that the tag with this full name has moved on, or has deleted that again."""
+    label = tag_label(TagEvent.OUTDATED, parse_image_name(name).fingerprint)
+    wait_until(
+        f"the image {name} on {holder.name} has {'a' if is_marked else 'no'} mark",
+        lambda: holder.containerd.ctr("content", "ls", f"digest=={_target_of(holder, name)}"),
+        satisfies=lambda listing: (label in listing) is is_marked,
+    )
+
+
+def _target_of(holder: Node, name: str) -> str:
+    _header, row = holder.containerd.ctr("images", "ls", f"name=={name}").splitlines()
+    return row.split()[2]
 
 
 def _as_list(nodes: Node | Iterable[Node]) -> list[Node]:

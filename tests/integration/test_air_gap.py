@@ -14,7 +14,7 @@ import pytest
 from lab.images import TestImage, build_archive, build_image, build_index, tar_layer
 from lab.nodes.containerd import Release
 from lab.nodes.cri import Call, Outcome
-from lab.nodes.holders import wait_until_known
+from lab.nodes.holders import wait_until_forgotten, wait_until_known, wait_until_marked
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.rykte import REGISTRY_PORT
@@ -58,25 +58,71 @@ def try_pull(node: Node, full_name: str) -> Outcome:
     return node.finish_pull(Call(node.containerd.socket, "PullImage", full_name, timeout_s=60))
 
 
+def try_pull_build(node: Node, name: str) -> str:
+    """Return the ID of the image that the node gets, or else the pod's error."""
+    outcome = try_pull(node, name)
+    return outcome.image_id or outcome.message
+
+
 # If two nodes have different images under one tag, no registry can decide. So the mirrors prefer a build for the node's
-# platform, and then the build with the later date.
+# platform, and then the latest import. They refuse the tag while a running importer has another build.
 
 
-def test_an_old_archive_does_not_replace_a_newer_build(shared_lab: Lab) -> None:
-    """Even the node that has imported the old archive last gets the newer build at its next pull."""
+def test_importers_must_agree_whatever_the_dates_of_their_builds(shared_lab: Lab) -> None:
     first, second, empty = shared_lab.nodes.values()
     name = f"{REGISTRY}/shop/web:stable"
-    new_build = make_image("new web")
-    import_image(shared_lab, first, name, new_build)
-    import_image(shared_lab, second, name, make_image("old web", created=LAST_YEAR))
+    old = make_image("old web")
+    new = make_image("new web", created=LAST_YEAR)
+    for node in first, second:
+        import_image(shared_lab, node, name, old)
+    for node in empty, second:  # a pull erases containerd's sign of the import
+        assert try_pull_build(node, name) == str(old.config.digest)
+    second.rykte.stop()
+    shared_lab.start_mirrors()
 
-    for node in (empty, second, first):
-        outcome = try_pull(node, name)
+    import_image(shared_lab, first, name, new)
+    differences = f"(first has {new.config.digest.hex[:12]}, second has {old.config.digest.hex[:12]})"
+    assert f"nodes differ on this tag {differences}; import the build" in try_pull_build(empty, name)
+    assert differences in empty.rykte.api(f"explain?image={name}")["problem"]
 
-        assert outcome.image_id == str(new_build.config.digest), node.name
+    import_image(shared_lab, second, name, new)
+    assert try_pull_build(empty, name) == str(new.config.digest)
 
 
-def test_the_right_platform_wins_against_a_later_build_date(shared_lab: Lab) -> None:
+def test_a_tag_that_is_set_by_hand_to_an_earlier_copy_is_an_import(shared_lab: Lab) -> None:
+    first, second, empty = shared_lab.nodes.values()
+    name = f"{REGISTRY}/shop/retagged:stable"
+    old = make_image("old retagged")
+    for image in old, make_image("new retagged"):
+        import_image(shared_lab, first, name, image)
+        assert try_pull_build(second, name) == str(image.config.digest)
+
+    second.containerd.ctr("images", "tag", "--force", f"{REGISTRY}/shop/retagged@{old.digest}", name)
+    wait_until_marked(first, name)
+
+    assert f"second has {old.config.digest.hex[:12]}" in try_pull_build(empty, name)
+
+
+def test_a_copy_is_refused_if_a_later_import_is_gone_and_works_again_after_a_rollback(shared_lab: Lab) -> None:
+    first, second, empty = shared_lab.nodes.values()
+    name = f"{REGISTRY}/shop/gone:stable"
+    old = make_image("old gone")
+    import_image(shared_lab, first, name, old)
+    assert try_pull_build(second, name) == str(old.config.digest)
+
+    import_image(shared_lab, first, name, make_image("new gone"))
+    wait_until_marked(second, name)
+    first.containerd.ctr("images", "rm", name)
+    wait_until_forgotten(name, holder=first, at=empty)
+    assert "another build was imported later" in try_pull_build(empty, name)
+
+    import_image(shared_lab, first, name, old)
+    wait_until_marked(second, name, is_marked=False)
+    first.containerd.ctr("images", "rm", name)
+    assert try_pull_build(empty, name) == str(old.config.digest)
+
+
+def test_the_right_platform_wins_against_a_later_import(shared_lab: Lab) -> None:
     first, second, empty = shared_lab.nodes.values()
     name = f"{REGISTRY}/shop/agent:1"
     # This index spells amd64 as the kernel does.

@@ -19,7 +19,6 @@ from pathlib import Path
 
 import pytest
 
-from app.content.containerd.records import CONFIRMED_LABEL
 from app.upstream.health import MIN_OUTAGE_S
 from lab.nodes.command import run
 from lab.nodes.containerd import Release
@@ -266,7 +265,7 @@ def test_the_labels_of_one_release_decide_an_outage_of_the_other(cluster: Cluste
         wait_until(
             f"{node.name} has saved the confirmation of the tag",
             lambda node=node, before=labels_before: own_labels(node) - before,
-            satisfies=lambda labels: any(label.startswith(CONFIRMED_LABEL) for label in labels),
+            satisfies=lambda labels: any(label.startswith("rykte.confirmed.") for label in labels),
         )
     labels = own_labels(holder)
 

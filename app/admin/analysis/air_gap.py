@@ -38,13 +38,19 @@ MISSING_TAG = Lack("No node delivers this tag", _IMPORT)
 MISSING_MANIFEST = Lack("No node delivers the manifest of this image", _IMPORT, is_by_digest=True)
 MUTABLE_TAG = Lack("The cluster does not resolve this tag", "let --immutable-tags match it, or pull by digest")
 UNREADABLE_BUILD = Lack(
-    "A node has not delivered its build of this tag, so the newest build is unknown",
+    "A node has not delivered its build of this tag, so the right build is unknown",
     "check the nodes that have the tag, and try again",
 )
 
 
 def excluded_image(exclusion_reason: str, *, is_by_digest: bool) -> Lack:
     return Lack(f"The mirrors don't serve this image: {exclusion_reason}", "change that option", is_by_digest)
+
+
+def refused_tag(refusal: str) -> Lack:
+    """Split a `LatestTag.refusal`, whose advice follows the last semicolon."""
+    what, _, fix = refusal.rpartition("; ")
+    return Lack(f"{what[0].upper()}{what[1:]}", fix)
 
 
 def missing_platform(*, is_by_digest: bool) -> Lack:

@@ -18,13 +18,12 @@ from functools import cached_property, partial
 
 from app.admin.reporting.status import NodeStatus
 from app.background import in_turns
+from app.content.builds import find_build
 from app.content.values import StoreError
 from app.doctor.diagnosis import join_names
-from app.fetch.search.builds import find_build
 from app.fetch.search.finder import HolderFinder, Presence
 from app.fetch.search.reader import ImageReader
 from app.oci.key import Digest, Key, Tag, parse_image_name
-from app.source import BuildUnknown
 from gossip.membership import Member
 
 #: If more peers than this may have a blob, we ask none of them. So many filters don't match by chance.
@@ -112,7 +111,7 @@ class OwnLostImages:
         assert isinstance(image.reference, Digest)
         store = self.node.store
         read_config = partial(ImageReader(store, self.finder).read_own_bytes, image)
-        with suppress(StoreError, BuildUnknown):  # the store has findings of its own
+        with suppress(StoreError):  # the store has findings of its own
             build = find_build(image.reference, store.read_manifest, read_config)
             return any(search.is_on_no_node(replace(image, reference=part)) for part in build.parts)
         return False

@@ -20,10 +20,12 @@ from gevent.event import Event
 from structlog.testing import capture_logs
 
 from app.directory import DirectoryError
+from app.directory.announcer import MAX_BURST_DELTAS
 from app.directory.antientropy import COMPARE, FILTERS, encode_compare, encode_wanted
-from app.directory.bloom import HASHES, MIN_LOG2
+from app.directory.bloom import HASHES, MAX_KEYS, MIN_LOG2
 from app.directory.service import DirectoryService
 from app.directory.versions import TOPIC
+from app.oci.key import Digest, parse_image_name
 from app.peers.errors import PeerError
 from app.telemetry.metrics import Metrics
 from gossip.membership import Member, MemberState
@@ -297,6 +299,32 @@ def test_the_metrics_show_the_fill_ratio_and_age_of_the_filters(seeker: Node) ->
 
     assert seeker.read_metric("rykte_directory_filter_fill_ratio", of="max") == pytest.approx(share_of_one_key, rel=0.1)
     assert seeker.read_metric("rykte_directory_filter_age_seconds", of="mean") is not None
+
+
+@pytest.mark.parametrize(("key_count", "showing"), [(100, {"holder": False}), (2 * MAX_KEYS, {})])
+def test_an_overfull_filter_shows_no_digest(cluster: Cluster, holder: Node, key_count: int, showing: dict) -> None:
+    """Its node may have a new image for the tag, although its filter matches the old digest too."""
+    tag = parse_image_name("reg.test/app:main")
+    digest = Digest.of(b"manifest")
+    rng = random.Random(0)
+    for key in tag.fingerprint_with(digest), *(rng.getrandbits(64) for _ in range(key_count)):
+        holder.service.announce(key)
+
+    seeker = cluster.add_node("seeker")
+    cluster.wait_until_all_are_synchronised()
+
+    assert seeker.service.has_candidate(tag.fingerprint_with(digest))
+    assert seeker.service.peers_showing(tag, digest) == showing
+
+
+def test_other_broadcasts_reach_the_peers_within_the_budget_of_the_deltas(seeker: Node, holder: Node) -> None:
+    received = []
+    seeker.service.broadcast_received.connect(lambda *broadcast: received.append(broadcast))
+
+    sent_count = sum(holder.service.try_broadcast("other", b"news") for _ in range(3 * MAX_BURST_DELTAS))
+
+    assert MAX_BURST_DELTAS / 2 < sent_count < 2 * MAX_BURST_DELTAS
+    strict_wait_until_equal("the received broadcasts", lambda: received, [("other", b"news")] * sent_count)
 
 
 def test_a_404_has_no_immediate_effect(seeker: Node, holder: Node) -> None:

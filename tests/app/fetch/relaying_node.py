@@ -60,7 +60,7 @@ class FixedDirectory:
     def candidates(self, _fingerprint: int) -> list[Member]:
         return list(self.members)
 
-    def candidates_with_valid_key(self, _fingerprint: int) -> dict[str, bool]:
+    def peers_showing(self, _tag: Key, _digest: object) -> dict[str, bool]:
         return {}
 
     def sample(self, _fingerprint: int, most: int) -> Sequence[Member]:
@@ -154,7 +154,7 @@ class RelayingNode(PullingNode):
             self.bodies,
             make_admission(strict=("strict.test/",)),
             make_air_gaps(),
-            BuildChooser(self.store, self.finder, time.time),
+            BuildChooser(self.store, self.finder),
         )
 
     def make_herd(self, *, is_on: bool) -> HerdService:

@@ -21,8 +21,9 @@ from app.peers.probe import (
     range_header,
     read_answer,
     request_path,
+    tag_state_header,
 )
-from app.source import Kind
+from app.source import Kind, TagState
 
 DIGEST = Digest.of(b"content")
 OTHER_DIGEST = Digest.of(b"other")
@@ -48,6 +49,30 @@ def test_a_status_other_than_200_means_missing_busy_or_faulty(status: int, resul
 def test_a_hit_has_the_size_and_the_media_type() -> None:
     answer = read_answer(BLOB_KEY, ResponseHead(200, HIT_HEADERS))
     assert answer == Hit(Descriptor(DIGEST, 7, "application/x"), age_s=None)
+
+
+@pytest.mark.parametrize(
+    "state", [TagState(outdated_s=12.5), TagState(is_import=True), TagState(0.0, is_import=True, is_native=True)]
+)
+def test_a_hit_has_the_state_that_its_peer_has_sent(state: TagState) -> None:
+    answer = read_answer(TAG_KEY, ResponseHead(200, {**HIT_HEADERS, "rykte-tag-state": tag_state_header(state)}))
+
+    assert answer.tag_state == state
+
+
+@pytest.mark.parametrize(
+    ("header", "state"),
+    [
+        pytest.param('outdated=5, import, platform="linux/riscv64"', TagState(is_import=True), id="another platform"),
+        pytest.param("outdated=5, later=1", TagState(outdated_s=5), id="a field of a later version"),
+        pytest.param("outdated=nan", TagState(), id="no number"),
+        pytest.param('outdated, =,"', TagState(), id="nonsense"),
+    ],
+)
+def test_a_mark_counts_only_if_it_is_valid_and_for_this_platform(header: str, state: TagState) -> None:
+    answer = read_answer(TAG_KEY, ResponseHead(200, {**HIT_HEADERS, "rykte-tag-state": header}))
+
+    assert answer.tag_state == state
 
 
 @pytest.mark.parametrize(("header", "load"), [("12", 12), ("0", 0), ("-1", 0), ("1e9", 0), ("9999999", 0), ("", 0)])

@@ -17,9 +17,10 @@ from dataclasses import replace
 
 import pytest
 
-from app.content.values import Image
+from app.content.values import Image, TagEvent
 from app.hosts.air_gaps import AirGaps
 from app.oci.key import parse_image_name
+from app.source import TagState
 from app.upstream.confirmations import Confirmations
 from lab.fakes.permissive import make_air_gaps
 from lab.fakes.store import FakeStore
@@ -127,16 +128,18 @@ def test_settling_the_guess_takes_linear_time_in_the_number_of_tags() -> None:
     """An image can have thousands of tags. Quadratic work would block the mirror until its watchdog ends it."""
     reads = []
 
-    class CountingDict(UserDict[int, float]):
-        def __getitem__(self, fingerprint: int) -> float:
-            reads.append(fingerprint)
-            return super().__getitem__(fingerprint)
+    class CountingDict(UserDict[object, float]):
+        def __getitem__(self, key: object) -> float:
+            reads.append(key)
+            return super().__getitem__(key)
 
     store = _make_store(pulled_from="app")
     for number in range(50):
         store.put_name(f"{NAME}-{number}", IMAGE.target)
-    saved_times = CountingDict({tag.fingerprint: STORED_AT for tag in store.inventory.tags(IMAGE.digest)})
-    _change_manifest(store, confirmations=saved_times)
+    saved_times = CountingDict(
+        {(TagEvent.CONFIRMED, tag.fingerprint): STORED_AT for tag in store.inventory.tags(IMAGE.digest)}
+    )
+    _change_manifest(store, tag_times=saved_times)
 
     _start_mirror(store).settle_guess(IMAGE.digest)
 
@@ -160,17 +163,65 @@ def test_a_confirmation_far_in_the_future_has_no_age(clock_set_back_s: float, ag
     assert restarted.age_s(TAG, RECORD) == age_s
 
 
-# -- air gaps: without any registry, the time at which an image came to the cluster counts instead --
+# -- marks --
+
+
+def test_a_mark_survives_a_restart_and_leaves_the_guess_alone() -> None:
+    store = _make_store(pulled_from="app")
+    _start_mirror(store).record_time(TagEvent.OUTDATED, TAG, IMAGE.digest, NOW - 30)
+
+    restarted = _start_mirror(store)
+
+    assert restarted.state(TAG, RECORD) == TagState(outdated_s=30)
+    assert restarted.age_s(TAG, RECORD) == AGE_OF_MANIFEST_S
+
+
+def test_a_deleted_mark_stays_deleted_after_a_restart() -> None:
+    store = _make_store(pulled_from="app")
+    _start_mirror(store).record_time(TagEvent.OUTDATED, TAG, IMAGE.digest, NOW - 30)
+    _start_mirror(store).record_time(TagEvent.OUTDATED, TAG, IMAGE.digest, None)
+
+    assert _start_mirror(store).state(TAG, RECORD) == TagState()
+
+
+# -- air gaps: without any registry, an import counts as a confirmation --
+
+
+@pytest.mark.parametrize("is_from_archive", [True, False], ids=["from an archive", "tagged by hand"])
+@pytest.mark.parametrize(("air_gaps", "age_s"), [(NO_AIR_GAP, None), (AIR_GAP, 20)], ids=["registry", "air gap"])
+def test_an_import_is_a_confirmation_only_in_an_air_gap(
+    air_gaps: AirGaps, age_s: float | None, is_from_archive: bool
+) -> None:
+    """With a registry, an import must never beat an image that the registry has confirmed."""
+    confirmations = _start_mirror(_make_store(pulled_from=None), air_gaps=air_gaps)
+    record = replace(RECORD, is_imported=is_from_archive, updated_at=NOW - 20)
+
+    assert confirmations.age_s(TAG, record) == age_s
+    assert confirmations.state(TAG, record).is_import is (air_gaps is AIR_GAP)
 
 
 @pytest.mark.parametrize(
-    ("air_gaps", "age_s"), [(NO_AIR_GAP, None), (AIR_GAP, AGE_OF_MANIFEST_S)], ids=["registry", "air gap"]
+    ("saved_at", "imported_at"),
+    [
+        pytest.param(STORED_AT + 0.004, STORED_AT, id="an import that a pod has pulled"),
+        pytest.param(STORED_AT - 0.2, None, id="a copy, made right after the import"),
+        pytest.param(STORED_AT + 300, None, id="pulled again from the registry that the cluster once had"),
+    ],
 )
-def test_an_import_counts_from_its_arrival_only_in_an_air_gap(air_gaps: AirGaps, age_s: float | None) -> None:
-    """With a registry, an import must never beat an image that the registry has confirmed."""
-    confirmations = _start_mirror(_make_store(pulled_from=None), air_gaps=air_gaps)
+def test_the_labels_of_an_earlier_version_show_which_tags_were_imported(
+    saved_at: float, imported_at: float | None
+) -> None:
+    """That version has saved only a confirmation: the time at which the image's importer had stored the manifest."""
+    store = _make_store(pulled_from="app")
+    store.save_tag_time(TagEvent.CONFIRMED, TAG, IMAGE.digest, saved_at)
 
-    assert confirmations.age_s(TAG, IMPORTED_RECORD) == age_s
+    assert _start_mirror(store, air_gaps=AIR_GAP).imported_at(TAG, RECORD) == imported_at
+
+
+def test_a_pull_that_no_mirror_has_seen_is_no_import() -> None:
+    confirmations = _start_mirror(_make_store(pulled_from="app"), air_gaps=AIR_GAP)
+
+    assert confirmations.imported_at(TAG, RECORD) is None
 
 
 def test_a_copy_in_an_air_gap_keeps_the_age_of_the_original() -> None:

@@ -1,4 +1,4 @@
-"""Tests for `TagRule.import_age_s`, which keeps a pull from undoing the import of an image from an archive.
+"""Tests for `TagRule.terms_of`, which keeps a pull from undoing the import of an image from an archive.
 
 The nodes resolve a tag that matches `--immutable-tags` among themselves, and prefer the image that the registry has
 named most recently for that tag: the one with the latest *confirmation*. An imported image has no confirmation, so
@@ -53,8 +53,8 @@ def test_a_tag_counts_as_imported_if_it_has_the_annotation_or_was_never_confirme
 
     _store_tag(node, has_import_annotation=has_import_annotation, confirmed_s_ago=confirmed_s_ago)
 
-    assert node.rule.import_age_s(TAG) == import_age_s
-    assert node.rule.import_age_s(TAG_ON_NO_NODE) == NO_IMPORT
+    assert node.rule.terms_of(TAG).import_age_s == import_age_s
+    assert node.rule.terms_of(TAG_ON_NO_NODE).import_age_s == NO_IMPORT
 
 
 def test_a_tag_that_is_not_immutable_has_no_import_age(make_node: MakeNode) -> None:
@@ -62,5 +62,5 @@ def test_a_tag_that_is_not_immutable_has_no_import_age(make_node: MakeNode) -> N
 
     _store_tag(node, has_import_annotation=True, confirmed_s_ago=NEVER)
 
-    assert node.rule.import_age_s(TAG) == NO_IMPORT
-    assert node.rule.import_age_s(TAG_ON_NO_NODE) == NO_IMPORT
+    assert node.rule.terms_of(TAG).import_age_s == NO_IMPORT
+    assert node.rule.terms_of(TAG_ON_NO_NODE).import_age_s == NO_IMPORT

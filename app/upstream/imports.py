@@ -1,0 +1,99 @@
+"""Keeps apart, in an air gap, the tags that the operator has set on this node and those that a pull has copied.
+
+A name that no pull has set is an *import*, be it from an archive or by `ctr images tag`. Imports decide what a tag
+means (`app/fetch/search/builds.py`), so a copy must never pass for one, and a pod's pull must not undo one.
+
+containerd's record shows most imports, and `Confirmations.imported_at` reads that. This module adds what the record
+loses or can't show: a pull erases the sign of an import, and a tag that is set by hand to an image that the node has
+once pulled under it looks like that pull. It also puts a key for each import into the node's filter, so that peers
+know whom to ask.
+"""
+
+from dataclasses import dataclass
+
+from app.content.name_limit import MAX_IMAGE_NAMES
+from app.content.values import Image, NotFound, TagEvent
+from app.directory.service import DirectoryService
+from app.limited_dict import LimitedDict
+from app.oci.admission import Admission
+from app.oci.key import Digest, Key
+from app.signals import Signal
+from app.upstream.confirmations import NEVER, Confirmations
+
+#: Maximum number of pulls that are remembered between their resolution and their end.
+_MAX_RUNNING_COPIES = 1024
+
+
+@dataclass(eq=False)
+class Imports:
+    """Follows the tags of this node. It does nothing for those whose registry is not in an air gap."""
+
+    confirmations: Confirmations
+    directory: DirectoryService
+    admission: Admission
+
+    def __post_init__(self) -> None:
+        #: Sent for an import at the mirror's start, and whenever its record changes.
+        self.found: Signal[[Key]] = Signal()
+
+        self._inventory = self.confirmations.store.inventory
+        #: The digest that each tag had last. It outlasts the name, since `ctr images tag --force` deletes that first.
+        self._digests: LimitedDict[Key, Digest] = LimitedDict(MAX_IMAGE_NAMES)
+        #: The set of tags to which a pull is about to give another digest.
+        self._running_copies: LimitedDict[tuple[Key, Digest], None] = LimitedDict(_MAX_RUNNING_COPIES)
+        self._advertised: set[Key] = set()
+
+    def record_resolution(self, tag: Key, digest: Digest) -> None:
+        """Record that a pull gets this digest for the tag. Call this before the pull's confirmation is recorded."""
+        if not self.confirmations.air_gaps.has(tag.registry):
+            return
+
+        image = self._image_of(tag)
+        imported_at = None
+        if image is not None and image.target.digest == digest:
+            imported_at = self.confirmations.imported_at(tag, image)
+        else:
+            self._running_copies[tag, digest] = None
+        self.confirmations.record_time(TagEvent.IMPORTED, tag, digest, imported_at or NEVER)
+
+    def record_change(self, tag: Key) -> None:
+        """Call this when containerd has created, changed or deleted the record of this tag."""
+        image = self._image_of(tag)
+        is_import = False
+        if image is not None and self.confirmations.air_gaps.has(tag.registry):
+            self._record_if_moved_by_hand(tag, image)
+            is_import = self.confirmations.imported_at(tag, image) is not None
+
+        self._advertise(tag, is_import=is_import)
+        if is_import:
+            self.found.send(tag)
+
+    def record_new_air_gap(self) -> None:
+        """Look at all tags again. The mirror can learn of an air gap later than of the images."""
+        for tag in self._inventory.all_tags():
+            self.record_change(tag)
+
+    def _record_if_moved_by_hand(self, tag: Key, image: Image) -> None:
+        digest = image.target.digest
+        has_moved = self._digests.get(tag, digest) != digest
+        self._digests[tag] = digest
+
+        if (tag, digest) in self._running_copies:
+            del self._running_copies[tag, digest]
+        elif has_moved:
+            self.confirmations.record_time(TagEvent.IMPORTED, tag, digest, image.updated_at)
+
+    def _advertise(self, tag: Key, *, is_import: bool) -> None:
+        is_wanted = is_import and self.admission.exclusion_reason(tag, is_manifest=True) is None
+        if is_wanted and tag not in self._advertised:
+            self._advertised.add(tag)
+            self.directory.announce(tag.import_fingerprint)
+        elif not is_wanted and tag in self._advertised:
+            self._advertised.remove(tag)
+            self.directory.withdraw(tag.import_fingerprint)
+
+    def _image_of(self, tag: Key) -> Image | None:
+        try:
+            return self._inventory.resolve(tag)
+        except NotFound:
+            return None

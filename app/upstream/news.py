@@ -1,0 +1,120 @@
+"""The broadcast by which a node says that a tag has moved, and the rules for when to send it. Pure.
+
+Every pull confirms a tag, and 5,000 nodes may pull it at the same moment. So a confirmation is broadcast only if it is
+*news*: it contradicts the last broadcast about its tag, or a peer has another image and has not been told.
+"""
+
+import struct
+from collections.abc import Callable
+from math import inf, log
+from random import Random
+from typing import NamedTuple
+from zlib import crc32
+
+from app.limited_dict import LimitedDict
+
+#: The gossip's name for these broadcasts.
+TOPIC = "rykte-moved"
+#: The tag, the platform, the image, and the confirmation's age in milliseconds. A MAC follows.
+_FIELDS = struct.Struct(">QIQQ")
+_MAC_BYTES = 8
+
+#: Replicas that disagree move a tag at each pull. So after this many broadcasts, a tag gets one in each interval.
+_MAX_BURST = 4
+_BROADCAST_INTERVAL_S = 15.0
+#: While nodes wait to send the same news, the number of those whose wait is over grows by the factor e in this time.
+_DELAY_STEP_S = 0.25
+#: Maximum number of tags to remember. A forgotten one can cause another broadcast.
+_MAX_TAGS = 4096
+
+#: Returns the MAC of a text with each of the cluster's keys, in hex: `Access.disguise`.
+Macs = Callable[[str], list[str]]
+
+
+class Subject(NamedTuple):
+    """What a broadcast is about."""
+
+    tag: int  # its `Key.fingerprint`
+    platform: int  # `platform_id`. A registry confirms a tag for all platforms, and an import for those that it has.
+
+
+class News(NamedTuple):
+    subject: Subject
+    #: The `Digest.fingerprint` of the tag's target. For one platform, it is that of the config, as one build can have
+    #: several targets.
+    image: int
+    #: By this node's clock. It is late by the time that the broadcast has travelled.
+    confirmed_at: float
+
+
+def platform_id(platform: str) -> int:
+    return crc32(platform.encode())
+
+
+def encode(news: News, macs: Macs, now: float) -> bytes:
+    age_ms = max(0, round(1000 * (now - news.confirmed_at)))
+    body = _FIELDS.pack(*news.subject, news.image, age_ms)
+    return body + _short_macs(body, macs)[0]
+
+
+def decode(payload: bytes, macs: Macs, now: float) -> News | None:
+    """Return None for an invalid broadcast. Without the MAC, any member of the gossip could block tags."""
+    body = payload[: _FIELDS.size]
+    if len(body) != _FIELDS.size or payload[_FIELDS.size :] not in _short_macs(body, macs):
+        return None
+    tag, platform, image, age_ms = _FIELDS.unpack(body)
+    return News(Subject(tag, platform), image, now - age_ms / 1000)
+
+
+def _short_macs(body: bytes, macs: Macs) -> list[bytes]:
+    return [bytes.fromhex(mac)[:_MAC_BYTES] for mac in macs(f"{TOPIC} {body.hex()}")]
+
+
+def draw_delay_s(cluster_size: int, rng: Random) -> float:
+    """Return how long to wait before a broadcast, so that few send it if all nodes have the same news at once.
+
+    Most delays are near the maximum, which is 0.3 s for 3 nodes and 2.1 s for 5,000. So about one node sends first, and
+    the others hear it in time (Nonnenmacher and Biersack, "Scalable feedback for large groups", 1999).
+    """
+    return _DELAY_STEP_S * log(rng.uniform(1, max(1, cluster_size)))
+
+
+class _Record(NamedTuple):
+    latest: News
+    next_broadcast_at: float
+
+
+class NewsBoard:
+    """The latest news about each subject that this node has heard or sent."""
+
+    def __init__(self) -> None:
+        self._records: LimitedDict[Subject, _Record] = LimitedDict(_MAX_TAGS)
+
+    def latest(self, subject: Subject) -> News | None:
+        record = self._records.get(subject)
+        return None if record is None else record.latest
+
+    def next_broadcast_at(self, subject: Subject) -> float:
+        record = self._records.get(subject)
+        return -inf if record is None else record.next_broadcast_at
+
+    def record(self, news: News, now: float) -> None:
+        latest = self.latest(news.subject) or news
+        next_at = self.next_broadcast_at(news.subject)
+
+        # Several nodes may send the same news, which must not use up the tag's broadcasts.
+        if latest is news or latest.image != news.image:
+            burst_began_at = now - (_MAX_BURST - 1) * _BROADCAST_INTERVAL_S
+            next_at = min(max(next_at, burst_began_at), now) + _BROADCAST_INTERVAL_S
+        self._records[news.subject] = _Record(max(latest, news, key=lambda each: each.confirmed_at), next_at)
+
+    def is_news(self, own: News, *, marked_at: float | None, has_other_holder: bool) -> bool:
+        """Return whether to broadcast this node's confirmation. `has_other_holder`: a peer may have another image."""
+        # The other holders of this image have the same mark, and the tag has now moved back.
+        if marked_at is not None:
+            return marked_at < own.confirmed_at
+
+        latest = self.latest(own.subject)
+        if latest is None:
+            return has_other_holder
+        return latest.image != own.image and latest.confirmed_at < own.confirmed_at
