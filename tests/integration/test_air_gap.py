@@ -78,6 +78,7 @@ def test_importers_must_agree_whatever_the_dates_of_their_builds(shared_lab: Lab
     for node in empty, second:  # a pull erases containerd's sign of the import
         assert try_pull_build(node, name) == str(old.config.digest)
     second.rykte.stop()
+    second.rykte.start()
     shared_lab.start_mirrors()
 
     import_image(shared_lab, first, name, new)

@@ -29,11 +29,12 @@ from app.upstream.watch import CHECK_DELAY_S
 from lab.images import build_image, tar_layer
 from lab.nodes.command import CommandFailed
 from lab.nodes.containerd import Release
-from lab.nodes.holders import wait_until_known, wait_until_served
+from lab.nodes.holders import wait_until_granted, wait_until_known, wait_until_marked, wait_until_served
 from lab.nodes.lab import Lab
-from lab.nodes.node import Node
+from lab.nodes.node import Node, PullFailed
 from lab.nodes.upstream import LOGIN, REGISTRY, Request
 from lab.waiting import wait_until
+from tests.integration.chart_nodes import finished_pulls
 from tests.integration.front_door import behind_front_door
 from tests.integration.pushes import push_for_two_platforms, push_image
 
@@ -367,6 +368,42 @@ def test_in_an_outage_the_digest_wins_that_the_registry_confirmed_last(shared_la
     # As soon as the registry is back, it resolves the tag again.
     puller.pull(reference)
     assert puller.points_to(reference) == newest.digest
+
+
+def test_in_an_outage_a_tag_is_refused_if_its_new_image_is_gone(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    """A second tag has moved in the same way, but then back. Its pull must still work."""
+    holder, canary, puller, _ = nodes
+    moved, returned = "team/moved:main", "team/returned:main"
+    old = {}
+    for reference in moved, returned:
+        repository = reference.removesuffix(":main")
+        old[reference] = push_image(shared_lab, repository, seed="old")
+        holder.pull(reference)
+        wait_until_served(reference, holder=holder, at=canary)
+        push_image(shared_lab, repository, seed="new")
+        canary.pull(reference)
+        wait_until_marked(holder, f"{REGISTRY}/{reference}")
+    shared_lab.upstream.push(old[returned], "team/returned", "main")
+    canary.pull(returned)
+    wait_until_marked(holder, f"{REGISTRY}/{returned}", is_marked=False)
+    wait_until_granted(old[moved].digest, holder=holder)
+
+    # Only the labels remain of the news.
+    canary.containerd.ctr("images", "rm", f"{REGISTRY}/{moved}")
+    shared_lab.restart_only_mirrors(list(shared_lab.nodes))
+    wait_until_served(moved, holder=holder, at=puller)
+    wait_until_served(returned, holder=canary, at=puller)
+
+    with shared_lab.registry_refusing_connections():
+        with pytest.raises(PullFailed, match="the tag has moved"):
+            puller.pull(moved)
+        assert "the tag has moved" in puller.rykte.api(f"explain?image={REGISTRY}/{moved}")["summary"]
+        ((state, problem),) = finished_pulls(puller, f"{REGISTRY}/{moved}")
+        assert state == "failed"
+        assert "the tag has moved" in problem
+        assert "--stale-tags" in problem
+
+        assert explain_and_pull(puller, returned) == old[returned].digest
 
 
 @pytest.mark.parametrize("delayed_part", ["manifest", "layer"])
