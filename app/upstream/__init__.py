@@ -14,7 +14,8 @@ Suppose that a pod needs `shop/web:2.0`, which a peer has, while the registry re
 2. The request arrives at LAST, which shows that something went wrong, but not what. The mirror keeps it waiting, and
    has containerd ask the registry again, in a way that shows the error to the mirror. That is a check.
 3. It repeats the check until the failures have lasted for `MIN_OUTAGE_S`. That is an outage.
-4. The cluster chooses the digest that the registry has most recently given to any node.
+4. The cluster chooses the digest that the registry has most recently given to any node, or refuses the tag if no
+   node has that any more.
 5. It responds with that digest only if the pod has a grant for it. Otherwise the pod gets the registry's error.
 
 Terms:
@@ -31,6 +32,7 @@ Terms:
 - *immutable tag*: one that matches `--immutable-tags`. The cluster resolves it for every pod, without the registry.
 - *stale tag*: one that matches `--stale-tags`, and so may get an old image even after errors that are no outage.
 - *confirmation*: the moment when the registry resolved a tag to a certain digest.
+- *mark*: a holder's note that the registry has since confirmed another digest for its tag.
 - *grant*: a holder's note that the registry has given an image to everybody, to a pool of nodes, or to one secret.
 
 Read in this order:
@@ -43,6 +45,7 @@ Read in this order:
 5. `grants.py`: who may have an image. `logins.py` and `public_images.py` earn grants, and `claims.py` finds a peer's.
 
 `stale.py` and `resolutions.py` remember earlier attempts, and `confirmations.py` dates each tag's digest.
+`moves.py` and `news.py` tell the peers when that has changed, and `imports.py` follows the imports in an air gap.
 `approvals.py` leaves the manifests to a working registry, and `lazy_caches.py` lets a cache see a request for the
 others. `used.py` lists the registries that need a hosts.toml, and `prediction.py` puts the rules into words for
 `rykte explain`. "Pure" marks a module without I/O, and "Case:" names a test that shows why a rule exists.
