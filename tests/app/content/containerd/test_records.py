@@ -56,6 +56,23 @@ def test_only_the_key_of_a_name_annotation_marks_an_import(key: str, is_imported
 
 
 @pytest.mark.parametrize(
+    ("key", "value", "is_pinned"),
+    [
+        pytest.param("io.cri-containerd.pinned", "pinned", True, id="CRI's pin"),
+        pytest.param("io.cri-containerd.pinned", "true", False, id="another value"),
+        pytest.param("io.cattle.k3s.pinned", "pinned", False, id="another label"),
+    ],
+)
+def test_only_the_label_that_cri_honours_is_a_pin(key: str, value: str, is_pinned: bool) -> None:
+    target = pb.Descriptor(digest=str(DIGEST))
+
+    image = to_image(pb.Image(name="r.test/x:1", target=target, labels=[pb.Label(key=key, value=value)]))
+
+    assert image is not None
+    assert image.is_pinned is is_pinned
+
+
+@pytest.mark.parametrize(
     ("label", "updated_at", "is_new_from_cri"),
     [
         pytest.param("io.cri-containerd.image", 10, True, id="created by CRI"),
