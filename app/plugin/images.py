@@ -18,13 +18,14 @@ _IMAGE_COLUMNS = (
     Column("PLATFORM", drop_rank=5),
     Column("SIZE", "number"),
 )
-_NODE_COLUMNS = (*_IMAGE_COLUMNS, Column("LAYERS"))
+_NODE_COLUMNS = (*_IMAGE_COLUMNS, Column("LAYERS"), Column("PINNED", drop_rank=1))
 _CLUSTER_COLUMNS = (
     *_IMAGE_COLUMNS,
     Column("COPIES", "number"),
     Column("INCOMPLETE", "number", drop_rank=3),
     Column("ZONES", "name", drop_rank=1),
     Column("NODES", "name", drop_rank=2),
+    Column("PINNED", "name", drop_rank=3),
 )
 #: An image stands out if no node has all its layers, or only one.
 _STYLES_BY_COPIES = {0: "bold red", 1: "bold yellow"}
@@ -43,6 +44,7 @@ def images(api: ApiClient, as_json: bool, cluster: bool, last_copies: bool, name
     """List the images of the node. With --cluster, list those of all nodes, and count the complete copies.
 
     NAME selects images: by a name such as `redis:7`, or by a part of a name or digest.
+    PINNED says where a pin keeps the kubelet from deleting the image.
     """
     cluster = cluster or last_copies or api.targets_whole_cluster
     image_list = api.collect(
@@ -111,7 +113,8 @@ def _node_table(listed_images: Sequence[ImageInfo]) -> Table:
     rows = []
     for image in listed_images:
         layers = Styled("incomplete", "bold yellow") if image.incomplete else "complete"
-        rows += [[*_image_cells(image, name), layers] for name in _row_names(image)]
+        pinned = "yes" if image.pinned else None
+        rows += [[*_image_cells(image, name), layers, pinned] for name in _row_names(image)]
     return Table(_NODE_COLUMNS, rows)
 
 
@@ -142,4 +145,5 @@ def _copies_cells(image: ImageInfo) -> list[Cell]:
         f"{image.incomplete:,}" if image.incomplete else None,
         first_names(image.zones, limit=_MAX_NAMES_IN_CELL),
         first_names(image.nodes, limit=_MAX_NAMES_IN_CELL, total=image.copies),
+        first_names(image.pinned_nodes, limit=_MAX_NAMES_IN_CELL, total=image.pinned),
     ]

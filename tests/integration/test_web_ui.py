@@ -397,6 +397,17 @@ def test_a_pull_is_not_shown_as_done_while_its_unpacking_can_still_fail(page: Pa
 # -- images and the search ---------------------------------------------------------
 
 
+def test_a_pin_is_shown_only_for_the_node_that_has_it(page: Page) -> None:
+    fleet = fake_cluster()
+    fleet.mirrors[1].images.append(held_image(IMAGE))
+    fleet.mirrors[2].images.append(replace(held_image(IMAGE), is_pinned=True))
+    page.serve(fleet)
+
+    page.open("images", wait_for="pinned")
+
+    page.wait_for("node-1, node-2 pinned: node-2 2 zones", "tbody tr:only-child")
+
+
 def test_an_image_with_a_layer_on_no_node_is_listed_as_lost(page: Page) -> None:
     fleet = fake_cluster()
     missing_layer = str(Digest.of(b"base"))

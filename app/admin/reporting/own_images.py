@@ -2,6 +2,9 @@
 
 That containerd lists an image does not mean that the node can serve it: containerd may have discarded layers after
 unpacking. So we read the image's manifest for this node's platform, and look for each of its parts in the store.
+
+A *pin* is a label on one name, but it protects more. containerd's CRI identifies an image by its config, and tells the
+kubelet that it is pinned if any name with that config has the label (`internal/cri/store/image/image.go`).
 """
 
 from collections import defaultdict
@@ -25,6 +28,8 @@ from app.oci.platform import own_platform, runnable_platforms
 _MAX_IMAGES_BYTES = MAX_REPORT_BYTES - 1024
 #: An image keeps this many of its names if the list of images is too large.
 _MIN_NAMES = 3
+#: docs/how-to/air-gap.md pins an image under a second name in this registry, which no pod pulls.
+PIN_REGISTRY = "pinned.invalid"
 
 
 class HeldImage(Document, frozen=True):
@@ -42,6 +47,8 @@ class HeldImage(Document, frozen=True):
     stored_at: Amount | None = None
     #: The digests of the parts that the node lacks. Empty if peers must not learn them, or if the report has no room.
     missing: tuple[str, ...] = ()
+    #: Whether a pin keeps the kubelet from deleting it.
+    is_pinned: bool = False
 
 
 class ImagesReport(Document, frozen=True):
@@ -67,23 +74,38 @@ class OwnImages:
         keys_by_image: defaultdict[Digest, list[Key]] = defaultdict(list)
         for image in self._store.inventory.images():
             keys_by_image[image.target.digest].append(parse_image_name(image.name))
-        self._manifests = {digest: manifest for digest, manifest in self._manifests.items() if digest in keys_by_image}
 
+        pinned = self.pinned_targets()
         images = []
         for digest, keys in in_turns(keys_by_image.items(), size=20):
             allowed_keys = [key for key in keys if self._node.may_name(key, to_peer=for_peer)]
             if allowed_keys:
-                images.append(self._describe_image(digest, allowed_keys))
+                images.append(self._describe_image(digest, allowed_keys, is_pinned=digest in pinned))
 
         if for_peer:
             images = fit_list(images, _MAX_IMAGES_BYTES, shorten=_shorten)
         return ImagesReport(own_platform(), images)
 
-    def _describe_image(self, digest: Digest, keys: Sequence[Key]) -> HeldImage:
+    def pinned_targets(self) -> set[Digest]:
+        """Return the index or manifest of each image that the kubelet spares. An excluded name can pin it too."""
+        images = self._store.inventory.images()
+        targets = {image.target.digest for image in images}
+        self._manifests = {digest: manifest for digest, manifest in self._manifests.items() if digest in targets}
+
+        image_ids = {target: self._image_id(target) for target in in_turns(targets, size=20)}
+        pinned_ids = {image_ids[image.target.digest] for image in images if image.is_pinned}
+        return {target for target in targets if image_ids[target] in pinned_ids}
+
+    def _image_id(self, target: Digest) -> Digest:
+        """Return the digest of the image's config on this node. If that is unknown, the target stands in."""
+        manifest = self._load_manifest(target)
+        return target if manifest is None else manifest.parts[0].digest
+
+    def _describe_image(self, digest: Digest, keys: Sequence[Key], *, is_pinned: bool) -> HeldImage:
         names = _names_to_show(keys)
         manifest = self._load_manifest(digest) or self._load_fallback_manifest(digest, keys)
         if manifest is None:
-            return HeldImage(names, str(digest), manifest="", size=0, is_complete=False)
+            return HeldImage(names, str(digest), manifest="", size=0, is_complete=False, is_pinned=is_pinned)
 
         contents = self._store.contents
         stored_manifest = contents.get(manifest.digest)
@@ -97,6 +119,7 @@ class OwnImages:
             is_complete=stored_manifest is not None and not missing,
             stored_at=None if stored_manifest is None else stored_manifest.committed_at,
             missing=missing if any(map(self._node.may_name_parts, keys)) else (),
+            is_pinned=is_pinned,
         )
 
     def _has_part(self, part: Digest, image_names: Sequence[Key]) -> bool:

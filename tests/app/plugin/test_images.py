@@ -33,9 +33,9 @@ def _list_images(api: str, *arguments: str) -> list[str]:
 
 def test_a_node_lists_its_images_with_their_size_and_completeness(api: str) -> None:
     assert _list_images(api) == [
-        "IMAGE DIGEST PLATFORM SIZE LAYERS",
-        "redis:7 linux/amd64 50.0 MB complete",
-        "registry.example/web:1 linux/amd64 50.0 MB incomplete",
+        "IMAGE DIGEST PLATFORM SIZE LAYERS PINNED",
+        "redis:7 linux/amd64 50.0 MB complete -",
+        "registry.example/web:1 linux/amd64 50.0 MB incomplete -",
         "",
         "2 images on node-0. --cluster shows those of all nodes.",
     ]
@@ -43,18 +43,34 @@ def test_a_node_lists_its_images_with_their_size_and_completeness(api: str) -> N
 
 def test_the_cluster_lists_each_image_with_its_copies_zones_and_nodes(api: str) -> None:
     assert _list_images(api, "--cluster") == [
-        "IMAGE DIGEST PLATFORM SIZE COPIES INCOMPLETE ZONES NODES",
-        "redis:7 linux/amd64 50.0 MB 3 - zone-a,zone-b,zone-c node-0,node-1,node-2",
-        "registry.example/web:1 linux/amd64 50.0 MB 1 1 zone-b node-1",
+        "IMAGE DIGEST PLATFORM SIZE COPIES INCOMPLETE ZONES NODES PINNED",
+        "redis:7 linux/amd64 50.0 MB 3 - zone-a,zone-b,zone-c node-0,node-1,node-2 -",
+        "registry.example/web:1 linux/amd64 50.0 MB 1 1 zone-b node-1 -",
         "",
         "2 images in the cluster. 1 would be lost with one node: see --last-copies.",
     ]
 
 
+def test_a_pin_is_shown_only_for_the_node_that_has_it(api: str, fleet: FakeFleet) -> None:
+    fleet.mirrors[0].images = [replace(REDIS, names=[*REDIS.names, "pinned.invalid/redis:7"], is_pinned=True)]
+
+    cluster_rows = _list_images(api, "--cluster", "redis")[1:-2]
+    node_rows = _list_images(api, "redis")[1:-2]
+
+    assert cluster_rows == ["redis:7 linux/amd64 50.0 MB 3 - zone-a,zone-b,zone-c node-0,node-1,node-2 node-0"]
+    assert node_rows == ["redis:7 linux/amd64 50.0 MB complete yes"]
+
+
+def test_an_image_that_has_only_the_name_of_its_pin_is_listed_by_that(api: str, fleet: FakeFleet) -> None:
+    fleet.mirrors[0].images = [replace(WEB, names=["pinned.invalid/web:1"], is_pinned=True)]
+
+    assert _list_images(api)[1] == "pinned.invalid/web:1 linux/amd64 50.0 MB complete yes"
+
+
 def test_a_name_as_people_type_it_selects_images(api: str) -> None:
     _header, *rows, _blank, _summary = _list_images(api, "redis:7")
 
-    assert rows == ["redis:7 linux/amd64 50.0 MB complete"]
+    assert rows == ["redis:7 linux/amd64 50.0 MB complete -"]
 
 
 def test_a_name_without_a_match_gives_only_the_summary(api: str) -> None:
@@ -65,7 +81,7 @@ def test_last_copies_lists_the_images_that_only_one_node_of_the_cluster_has(api:
     _header, *lines = _list_images(api, "--last-copies")
 
     assert lines == [
-        "registry.example/web:1 linux/amd64 50.0 MB 1 1 zone-b node-1",
+        "registry.example/web:1 linux/amd64 50.0 MB 1 1 zone-b node-1 -",
         "",
         "1 image would be lost with one node.",
     ]
@@ -90,8 +106,8 @@ def test_an_incomplete_list_says_which_nodes_and_images_it_leaves_out(stub_api: 
     _header, *lines = _list_images(stub_api.url, "--cluster")
 
     assert lines == [
-        "a.test/b:1 - 5 B 9 - - u,v,w,+6",
-        "a.test/b:2 - 5 B 9 - - u,v,w,+6",
+        "a.test/b:1 - 5 B 9 - - u,v,w,+6 -",
+        "a.test/b:2 - 5 B 9 - - u,v,w,+6 -",
         "",
         "12,000 images on the nodes that are included. 4 may be lost with one node: see --last-copies.",
         "Only the first 1 are shown: give a part of a name.",

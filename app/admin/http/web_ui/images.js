@@ -124,13 +124,22 @@ function copiesCell({ copies, incomplete, lost }) {
   `;
 }
 
-/** The API names only the first few `nodes`. The tooltip shows more of them than the cell. */
-function nodesCell({ nodes, copies }) {
+function nodesCell(image) {
+  const holders = describeNodes(image.nodes, image.copies);
+  const pins = describeNodes(image.pinned_nodes, image.pinned);
+  return html`
+    <td class="medium-up ellipsis" title=${holders.tooltip}>
+      ${holders.text || dash}
+      ${image.pinned ? html`<small class="ellipsis" title=${pins.tooltip}>pinned: ${pins.text}</small>` : nothing}
+    </td>
+  `;
+}
+
+/** The API names only the first few `nodes` of the `total`. The tooltip shows more of them than the text. */
+function describeNodes(nodes, total) {
   const shortNames = nodes.map((node) => shortenNodeName(node));
-  const maxShown = copies <= 2 ? 2 : 1; // the cell has room for "a, b", or for "a and 2 more"
-  const text = formatNames(shortNames, { total: copies, maxShown });
-  const tooltip = formatNames(nodes, { total: copies, maxShown: 8 });
-  return html`<td class="medium-up ellipsis" title=${tooltip}>${text || dash}</td>`;
+  const maxShown = total <= 2 ? 2 : 1; // the cell has room for "a, b", or for "a and 2 more"
+  return { text: formatNames(shortNames, { total, maxShown }), tooltip: formatNames(nodes, { total, maxShown: 8 }) };
 }
 
 function zonesCell({ zones }) {

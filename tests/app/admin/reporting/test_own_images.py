@@ -1,0 +1,36 @@
+"""Tests for the pins in a node's list of its images. `test_reports.py` covers the rest of that list.
+
+A *pin* is a label on an image name. The kubelet then deletes no image that has the same config.
+"""
+
+import pytest
+
+from app.admin.reporting.own_images import OwnImages
+from app.content.values import Image
+from app.oci.platform import own_platform
+from lab.images import TestImage, build_image, build_index
+from tests.app.admin.reporting_node import ReportingNode
+
+NAME = "reg.test/web:1"
+IMAGE = build_image([b"web"], own_platform())
+
+
+@pytest.mark.parametrize(
+    ("pinned_name", "pinned_image", "is_pinned"),
+    [
+        pytest.param(NAME, IMAGE, True, id="its own name"),
+        pytest.param("reg.test/pin:1", IMAGE, True, id="a second name"),
+        pytest.param("pinned.invalid/web:1", IMAGE, True, id="a name that is not shared"),
+        pytest.param("reg.test/pin:1", build_index({own_platform(): IMAGE}), True, id="another digest, same config"),
+        pytest.param("reg.test/pin:1", build_image([b"old"], own_platform()), False, id="another build"),
+    ],
+)
+def test_a_pin_counts_for_all_names_of_a_config(pinned_name: str, pinned_image: TestImage, is_pinned: bool) -> None:
+    node = ReportingNode(mirrored_registry="reg.test")
+    node.store.put_image(NAME, IMAGE)
+    node.store.put_image(pinned_name, pinned_image)
+    node.store.inventory.put_image(Image(pinned_name, pinned_image.target, updated_at=0, is_pinned=True))
+
+    images = OwnImages(node.status).report(for_peer=True).images
+
+    assert [image.is_pinned for image in images if NAME in image.names] == [is_pinned]
