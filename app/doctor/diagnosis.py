@@ -34,6 +34,8 @@ class Topic(StrEnum):
     HOSTS = "hosts.toml"
     TEST_PULL = "test pull"
     PEERS = "peers"
+    #: No node inspects this by itself, since it takes the reports of all.
+    AIR_GAP = "air gap"
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,14 +16,16 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 
+from app.admin.analysis.availability import command_query
 from app.admin.reporting.status import NodeStatus
 from app.background import in_turns
 from app.content.builds import find_build
-from app.content.values import StoreError
+from app.content.values import NotFound, StoreError
 from app.doctor.diagnosis import join_names
 from app.fetch.search.finder import HolderFinder, Presence
 from app.fetch.search.reader import ImageReader
 from app.oci.key import Digest, Key, Tag, parse_image_name
+from app.source import Kind
 from gossip.membership import Member
 
 #: If more peers than this may have a blob, we ask none of them. So many filters don't match by chance.
@@ -33,7 +35,7 @@ _SEARCH_TIMEOUT_S = 3.0
 
 
 class BlobSearch:
-    """Looks for blobs in the cluster, for one list of images or one inspection. It asks for each blob only once."""
+    """Looks for blobs or tags in the cluster, for one request or one inspection. It asks for each only once."""
 
     def __init__(self, node: NodeStatus, finder: HolderFinder) -> None:
         self._node = node
@@ -41,18 +43,18 @@ class BlobSearch:
         self._deadline = time.monotonic() + _SEARCH_TIMEOUT_S
         self._results: dict[Key, bool] = {}
 
-    def is_on_no_node(self, blob: Key) -> bool:
-        """Return whether no running mirror has the blob in the key's repository, or False in doubt."""
-        if blob not in self._results:
-            self._results[blob] = self._search(blob)
-        return self._results[blob]
+    def is_on_no_node(self, key: Key) -> bool:
+        """Return whether no running mirror has the blob or tag in the key's repository, or False in doubt."""
+        if key not in self._results:
+            self._results[key] = self._search(key)
+        return self._results[key]
 
-    def _search(self, blob: Key) -> bool:
-        if self._node.store.inventory.has_in_repository(blob):
+    def _search(self, key: Key) -> bool:
+        if self._is_on_this_node(key):
             return False
 
         # A request would tell peers the name of an excluded image, or the digest of a strict one's layer.
-        if not self._node.may_name_parts(blob):
+        if not self._node.may_name_parts(key):
             return False
 
         # A mirror that is starting may not have found its peers yet, and would take all their layers for lost.
@@ -63,12 +65,30 @@ class BlobSearch:
         if self._node.directory.has_other_protocol:
             return False
 
-        possible_holders = [*self._node.directory.candidates(blob.fingerprint), *self._peers_without_filter]
+        possible_holders = [*self._node.directory.candidates(key.fingerprint), *self._peers_without_filter]
         if not possible_holders:
             return True
         if len(possible_holders) > _MAX_ASKED_PEERS or time.monotonic() >= self._deadline:
             return False
-        return self._finder.probe_for_blob(blob, possible_holders) is Presence.DENIED
+        if isinstance(key.reference, Tag):
+            return self._is_tag_denied(key)
+        return self._finder.probe_for_blob(key, possible_holders) is Presence.DENIED
+
+    def _is_on_this_node(self, key: Key) -> bool:
+        if isinstance(key.reference, Digest):
+            return self._node.store.inventory.has_in_repository(key)
+        try:
+            self._node.store.resolve(key)
+        except NotFound:
+            return False
+        return True
+
+    def _is_tag_denied(self, tag: Key) -> bool:
+        # The search for a tag asks only the peers whose filters match.
+        if self._peers_without_filter:
+            return False
+        searched, _hit = self._finder.search_holders(command_query(Kind.MANIFEST, tag))
+        return not searched.holders and not searched.failed_probes
 
     @cached_property
     def _peers_without_filter(self) -> list[Member]:

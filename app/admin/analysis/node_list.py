@@ -21,6 +21,7 @@ from app.admin.documents import (
 )
 from app.admin.reporting.collector import ReportEntry
 from app.admin.reporting.new_nodes import early_nodes
+from app.admin.reporting.own_copies import DoctorReport
 from app.admin.reporting.own_traffic import TRAFFIC_INTERVAL_S, TRAFFIC_TTL_S
 from app.admin.reporting.pull_history import Totals, counted_since
 from app.admin.reporting.reports import StateReport
@@ -161,15 +162,15 @@ def _sum_samples(reports: Sequence[StateReport], now: float) -> list[Sample]:
     return [Sample(at, min(from_peers[at], MAX_NUMBER), min(from_registries[at], MAX_NUMBER)) for at in times]
 
 
-def list_diagnoses(entries: Sequence[ReportEntry[DiagnosisInfo]]) -> DiagnosisList:
+def list_diagnoses(entries: Sequence[ReportEntry[DoctorReport]]) -> DiagnosisList:
     """Return a diagnosis for each node. If a node has sent none, its diagnosis says why."""
     diagnoses = [replace(_diagnosis_of(entry), node=entry.node, member=entry.member.name) for entry in entries]
     return DiagnosisList(sorted(diagnoses, key=lambda diagnosis: diagnosis.node or ""))
 
 
-def _diagnosis_of(entry: ReportEntry[DiagnosisInfo]) -> DiagnosisInfo:
+def _diagnosis_of(entry: ReportEntry[DoctorReport]) -> DiagnosisInfo:
     if entry.report is not None:
-        return entry.report
+        return entry.report.diagnosis()
 
     # A node that does not respond has a fault. In the other cases, we only don't know how it is.
     reason = entry.problem or (

@@ -20,6 +20,7 @@ from app import __version__
 from app.admin.documents import Amount, Document, FindingInfo, PullInfo, Sample, Traffic
 from app.admin.reporting.bounds import MAX_REPORT_BYTES, fit_pulls
 from app.admin.reporting.new_nodes import NEW_NODE_TTL_S, Arrival, arrival_of
+from app.admin.reporting.own_copies import CopyList, IsImport, OwnCopies
 from app.admin.reporting.own_images import ImagesReport, OwnImages
 from app.admin.reporting.own_pulls import OwnPulls
 from app.admin.reporting.own_traffic import MAX_SAMPLES, TRAFFIC_INTERVAL_S, TRAFFIC_TTL_S, OwnTraffic
@@ -28,6 +29,7 @@ from app.admin.reporting.status import NodeStatus
 from app.background import BackgroundTask
 from app.content.values import StoreError
 from app.hosts.routes import Routes
+from app.oci.key import DOCTOR_REGISTRY
 from app.pulls.table import Pulls
 
 #: How often a new node lists its pods. One listing is not enough: a container shows its image only after the pull.
@@ -83,6 +85,8 @@ class Reports:
         routes: Callable[[], Routes],
         clock: Callable[[], float] = time.monotonic,
         wall_clock: Callable[[], float] = time.time,
+        *,
+        is_import: IsImport,
     ) -> None:
         """`clock` must be that of `pulls`. `routes` returns the current ones, since hosts.toml can change."""
         self._node = node
@@ -92,6 +96,8 @@ class Reports:
         self.traffic = OwnTraffic(node, wall_clock)
         self._pulls = OwnPulls(node, pulls, histories, routes, clock=clock, wall_clock=wall_clock)
         self._images = OwnImages(node)
+        self._copies = OwnCopies(node, self._images, is_import)
+        self._routes = routes
 
         self._is_running = False
         self._started_at = round(wall_clock(), 1)
@@ -150,6 +156,15 @@ class Reports:
     def images_report(self, _max_finished: int, for_peer: bool) -> ImagesReport:
         """Return the node's images. A `Collector` passes the same arguments for each kind of report."""
         return self._images.report(for_peer=for_peer)
+
+    def copy_list(self) -> CopyList | None:
+        """Return the node's copies of the tags in air gaps, for the doctor's report."""
+        return self._copies.report()
+
+    def has_air_gap(self) -> bool:
+        """Return whether some registry is in an air gap. That of the doctor's test pulls always seems to be."""
+        routes = self._routes().by_directory
+        return any(route.is_air_gap for directory, route in routes.items() if directory != DOCTOR_REGISTRY)
 
     def _save_pull_history(self) -> float:
         """Update the pull history, and send it if it has changed. Return the seconds until the next call."""

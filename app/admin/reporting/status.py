@@ -121,6 +121,10 @@ class NodeStatus:
         is_strict = self._admission.is_strict(image.registry, image.repository)
         return not is_strict and self.may_name(image, to_peer=True)
 
+    def is_shared_in_air_gap(self, name: Key) -> bool:
+        """Return whether the mirrors serve this image name to each other, and no registry stands behind them."""
+        return self.air_gaps.has(name.registry) and self._admission.exclusion_reason(name, is_manifest=True) is None
+
     @cached_property
     def _admission(self) -> Admission:
         return self.config.admission()

@@ -46,8 +46,7 @@ def node_report(diagnosis: DiagnosisInfo) -> Iterator[Block]:
     outages = _merge_outages([diagnosis])
     yield from outage_blocks(outages)
     yield from finding_blocks(diagnosis.findings)
-    for skipped in diagnosis.skipped:
-        yield Paragraph(f"not inspected: {skipped.topic}: {skipped.reason}")
+    yield from _own_skipped_blocks(diagnosis)
 
     if diagnosis.findings:
         return
@@ -59,12 +58,15 @@ def node_report(diagnosis: DiagnosisInfo) -> Iterator[Block]:
         yield Paragraph("nothing wrong was found")
 
 
-def cluster_report(diagnoses: Sequence[DiagnosisInfo]) -> Iterator[Block]:
+def cluster_report(diagnoses: Sequence[DiagnosisInfo], air_gap: DiagnosisInfo | None = None) -> Iterator[Block]:
     yield from cluster_findings(diagnoses)
+    if air_gap is not None:
+        yield from _air_gap_blocks(air_gap)
 
     inspected = [diagnosis for diagnosis in diagnoses if not _is_from_kubernetes(diagnosis)]
     conclusion = f"{counted(len(inspected), 'node')} inspected"
-    if not any(diagnosis.findings or diagnosis.skipped for diagnosis in diagnoses):
+    everything = diagnoses if air_gap is None else [*diagnoses, air_gap]
+    if not any(diagnosis.findings or diagnosis.skipped for diagnosis in everything):
         conclusion += f", the mirrors are healthy{_SEE_EVENTS}"
     yield Paragraph(conclusion)
 
@@ -84,6 +86,21 @@ def cluster_findings(diagnoses: Sequence[DiagnosisInfo]) -> Iterator[Block]:
         yield from advice_blocks(fault.example)
 
     yield from _skipped_topic_blocks(diagnoses)
+
+
+def _air_gap_blocks(air_gap: DiagnosisInfo) -> Iterator[Block]:
+    """Yield each fault once, with all its findings. Unlike those of many nodes, each needs a fix of its own."""
+    for fault in group_by_fault(NodeFinding("in the air gap", finding) for finding in air_gap.findings):
+        yield fault.headline()
+        for _, finding in fault.occurrences:
+            yield Paragraph(finding.what, indent=2)
+        yield from advice_blocks(fault.example)
+    yield from _own_skipped_blocks(air_gap)
+
+
+def _own_skipped_blocks(diagnosis: DiagnosisInfo) -> Iterator[Block]:
+    for skipped in diagnosis.skipped:
+        yield Paragraph(f"not inspected: {skipped.topic}: {skipped.reason}")
 
 
 def _skipped_topic_blocks(diagnoses: Sequence[DiagnosisInfo]) -> Iterator[Block]:

@@ -26,6 +26,9 @@ FAULTS_OF_THE_COMMAND = {
     "mirror-in-transition",
     "pulls-before-mirror",
     "port-taken",
+    "image-absent",
+    "imports-differ",
+    "image-unprotected",
 }
 
 

@@ -17,6 +17,11 @@ from app.cli import PLUGIN_NAME, cli
 from app.plugin.kubernetes_objects import KubernetesNode, Pod
 
 HOUR_S = 3600
+#: What the doctor lists in an air gap. `pending-pods` stands for the pods that it selects by their phase.
+_WORKLOAD_KINDS = (
+    *(f"{kind}.apps" for kind in ("deployments", "statefulsets", "daemonsets", "replicasets")),
+    *("cronjobs.batch", "jobs.batch", "replicationcontrollers", "pending-pods"),
+)
 
 _SCRIPT = r"""#!/bin/sh
 cd "${0%/*}"
@@ -29,7 +34,11 @@ auth)  # auth can-i list KIND FLAGS
     *) echo no; exit 1 ;;
     esac ;;
 get)  # get KIND, or get KIND/NAME
-    cat "${2%/*}"
+    if [ -e "$2.error" ]; then exit 1; fi
+    case "$*" in
+    *status.phase=Pending*) cat pending-pods ;;
+    *) cat "${2%/*}" ;;
+    esac
     if [ -e "$2.next" ]; then mv "$2.next" "$2"; fi ;;
 port-forward)  # port-forward NAMESPACE ADDRESS POD PORTS
     if [ -e "$4.error" ]; then cat "$4.error" >&2; exit 1; fi
@@ -52,7 +61,8 @@ class FakeKubectl:
         self._directory = directory
         self.set_script(_SCRIPT)
         self._write_file("permitted-flag")
-        self.set_output("daemonsets")
+        for kind in ("daemonsets", *_WORKLOAD_KINDS):
+            self.set_output(kind)
 
     def set_script(self, script: str) -> None:
         self._write_file("kubectl", script)
@@ -81,6 +91,9 @@ class FakeKubectl:
 
     def fail_port_forward(self, pod_name: str, error: str) -> None:
         self._write_file(f"{pod_name}.error", error)
+
+    def fail_listing(self, kind: str) -> None:
+        self._write_file(f"{kind}.error")
 
     def calls(self, starting_with: str = "") -> list[str]:
         """Return the arguments of each call so far."""

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import pytest
 
-from app.admin.analysis.lost_images import OwnLostImages
+from app.admin.analysis.lost_images import BlobSearch, OwnLostImages
 from app.admin.reporting.own_images import OwnImages
 from app.directory.directory import FilterStatus
 from app.oci.key import parse_image_name
@@ -90,6 +90,37 @@ def test_a_layer_of_several_images_in_a_repository_costs_only_one_request() -> N
     node.store.drop_blob(BASE_LAYER)
 
     assert _search(node, [LACKS_IT]) == Search(f"{IMAGE_IS_LOST}, reg.test/shop/web:2", request_count=1)
+
+
+def _is_tag_on_no_node(node: ReportingNode, candidates: Sequence[Behaviour] = ()) -> bool:
+    tag = parse_image_name(NAME)
+    with relaying_node(*candidates) as pull_path:
+        node.directory.holders[tag.fingerprint] = members(pull_path.holders)
+        return BlobSearch(node.status, pull_path.finder).is_on_no_node(tag)
+
+
+@pytest.mark.parametrize(
+    ("candidates", "is_on_no_node"),
+    [
+        pytest.param([], True, id="no filter matches"),
+        pytest.param([LACKS_IT], True, id="a filter still has the deleted tag"),
+        pytest.param([LACKS_IT, serving(IMAGE.top.content)], False, id="a peer has it"),
+        pytest.param([LACKS_IT, closing], False, id="a peer without a response may have it"),
+    ],
+)
+def test_a_tag_is_on_no_node_if_each_candidate_denies_it(candidates: list[Behaviour], is_on_no_node: bool) -> None:
+    assert _is_tag_on_no_node(ReportingNode(), candidates) is is_on_no_node
+
+
+def test_a_tag_of_this_node_is_found() -> None:
+    assert not _is_tag_on_no_node(_node_without_base_layer())
+
+
+def test_a_peer_whose_filter_has_not_arrived_may_have_any_tag() -> None:
+    node = ReportingNode()
+    node.directory.rows[node.peer.name] = FilterStatus(keys=None, age_s=0, misses={})
+
+    assert not _is_tag_on_no_node(node)
 
 
 def _node_with_base_layer_of_another_repository() -> ReportingNode:

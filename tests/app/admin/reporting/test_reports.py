@@ -24,7 +24,7 @@ from app.admin.reporting.own_images import ImagesReport
 from app.admin.reporting.own_traffic import TRAFFIC_TTL_S
 from app.admin.reporting.pull_history import HOUR_S, PullHistories
 from app.admin.reporting.reports import Reports, StateReport
-from app.hosts.routes import Routes
+from app.hosts.routes import Route, Routes
 from app.oci.key import Key, Tag
 from app.oci.platform import own_platform
 from app.source import Kind
@@ -51,8 +51,15 @@ class Reporter:
         # These tests need no histories of earlier starts, and no hosts.toml: `Routes()` is empty.
         peers_that_accept_anything = SimpleNamespace(post=lambda *_: b"")
         histories = PullHistories(self.node.membership, peers_that_accept_anything, self.clock)
+        self.routes = Routes()
         self.reports = Reports(
-            self.node.status, self.containerd.pulls, histories, routes=Routes, clock=self.clock, wall_clock=self.clock
+            self.node.status,
+            self.containerd.pulls,
+            histories,
+            routes=lambda: self.routes,
+            clock=self.clock,
+            wall_clock=self.clock,
+            is_import=lambda _tag, image: image.is_imported,
         )
 
     def download_image(self) -> None:
@@ -245,6 +252,15 @@ def test_long_names_do_not_push_other_images_out_of_the_report(image_count: int)
 
     assert len(body) <= MAX_REPORT_BYTES
     assert [NGINX] in [image.names for image in read_document(body, ImagesReport).images]
+
+
+@pytest.mark.parametrize(("registry", "has_air_gap"), [("_default", True), ("rykte.invalid", False)])
+def test_the_registry_of_the_doctors_test_pulls_is_no_air_gap(registry: str, has_air_gap: bool) -> None:
+    reporter = Reporter()
+
+    reporter.routes = Routes(by_directory={"docker.io": Route(), registry: Route(is_air_gap=True)})
+
+    assert reporter.reports.has_air_gap() is has_air_gap
 
 
 # -- images that are not shared: `--registry-filter` excludes one, and `--strict-registry` makes its digests secret --
