@@ -40,6 +40,6 @@ def test_the_refusal_names_the_config_that_a_peer_has_not_delivered() -> None:
             "/v2/library/nginx/manifests/1.27?ns=docker.io", headers={"User-Agent": "containerd/v2.4.0"}
         )
 
-    assert response.status.startswith("424 rykte: can't tell which of this tag's images is the newest")
+    assert response.status.startswith("424 rykte: can't tell which of this tag's images is right")
     assert f"a node may have {peers_build.config.digest}, but has not delivered it" in response.status
     assert "import" not in response.status
