@@ -66,7 +66,7 @@ class Confirmations:
     def state(self, tag: Key, image: Image) -> TagState:
         """Return what a peer must know about this node's image for the tag, beside its age. May switch greenlets."""
         digest = image.target.digest
-        marked_at = self.time_of(TagEvent.OUTDATED, tag, digest)
+        marked_at = self.settle_mark(tag, digest)
         is_air_gap = self.air_gaps.has(tag.registry)
         return TagState(
             outdated_s=None if marked_at is None else max(0.0, self.clock() - marked_at),
@@ -116,8 +116,22 @@ class Confirmations:
 
     def record_time(self, event: TagEvent, tag: Key, digest: Digest, at: float | None) -> None:
         """Record when the event has happened, or with None delete its time."""
-        self._in_memory[event, tag, digest] = None if at is None else round(at, 3)
-        self._save_time(event, tag, digest)
+        at = None if at is None else round(at, 3)
+        has_changed = at != self.time_of(event, tag, digest)  # the store may still be writing the previous time
+        self._in_memory[event, tag, digest] = at
+        if has_changed or at != self._saved_time(event, tag, digest):
+            self.store.save_tag_time(event, tag, digest, at)
+
+    def settle_mark(self, tag: Key, digest: Digest) -> float | None:
+        """Return the time of the image's mark, if it has one. One in the future is first moved to the present.
+
+        After the clock was set back, such a mark would outdate every confirmation until the clock has caught up.
+        """
+        marked_at = self.time_of(TagEvent.OUTDATED, tag, digest)
+        if marked_at is not None and marked_at > round(self.clock(), 3):
+            marked_at = self.clock()
+            self.record_time(TagEvent.OUTDATED, tag, digest, marked_at)
+        return marked_at
 
     def settle_guess(self, digest: Digest) -> None:
         """Save the guess for this manifest's tag now, and make none later, since a pull through the mirror names it.
@@ -129,8 +143,10 @@ class Confirmations:
         inventory = self.store.inventory
         first_tag = min(inventory.tags(digest), key=lambda tag: inventory.resolve(tag).created_at, default=None)
         if first_tag is not None and (TagEvent.CONFIRMED, first_tag, digest) not in self._in_memory:
-            guess = self._confirmed_at(first_tag, inventory.resolve(first_tag))
-            self.record_time(TagEvent.CONFIRMED, first_tag, digest, guess)
+            image = inventory.resolve(first_tag)
+            if self.air_gaps.has(first_tag.registry):  # a saved guess looks like an import of an earlier version
+                self.record_time(TagEvent.IMPORTED, first_tag, digest, self.imported_at(first_tag, image) or NEVER)
+            self.record_time(TagEvent.CONFIRMED, first_tag, digest, self._confirmed_at(first_tag, image))
 
         self._pulled_manifests[digest] = None
 

@@ -33,12 +33,12 @@ class Imports:
     admission: Admission
 
     def __post_init__(self) -> None:
-        #: Sent for an import at the mirror's start, and whenever its record changes.
+        #: Sent once for each import, and not again after a restart. Each node of a mixed cluster would repeat it.
         self.found: Signal[[Key]] = Signal()
 
         self._inventory = self.confirmations.store.inventory
-        #: The digest that each tag had last. It outlasts the name, since `ctr images tag --force` deletes that first.
-        self._digests: LimitedDict[Key, Digest] = LimitedDict(MAX_IMAGE_NAMES)
+        #: The record that each tag had last. It outlasts the name, since `ctr images tag --force` deletes that first.
+        self._records: LimitedDict[Key, Image] = LimitedDict(MAX_IMAGE_NAMES)
         #: The set of tags to which a pull is about to give another digest.
         self._running_copies: LimitedDict[tuple[Key, Digest], None] = LimitedDict(_MAX_RUNNING_COPIES)
         self._advertised: set[Key] = set()
@@ -59,13 +59,19 @@ class Imports:
     def record_change(self, tag: Key) -> None:
         """Call this when containerd has created, changed or deleted the record of this tag."""
         image = self._image_of(tag)
-        is_import = False
-        if image is not None and self.confirmations.air_gaps.has(tag.registry):
-            self._record_if_moved_by_hand(tag, image)
-            is_import = self.confirmations.imported_at(tag, image) is not None
+        if image is None or not self.confirmations.air_gaps.has(tag.registry):
+            self._advertise(tag, is_import=False)
+            return
 
-        self._advertise(tag, is_import=is_import)
-        if is_import:
+        digest = image.target.digest
+        is_by_hand = self._is_moved_by_hand(tag, image)
+        imported_at = image.updated_at if is_by_hand else self.confirmations.imported_at(tag, image)
+        self._records[tag] = image
+        self._running_copies.pop((tag, digest), None)
+
+        self._advertise(tag, is_import=imported_at is not None)
+        if imported_at and round(imported_at, 3) != self.confirmations.time_of(TagEvent.IMPORTED, tag, digest):
+            self.confirmations.record_time(TagEvent.IMPORTED, tag, digest, imported_at)
             self.found.send(tag)
 
     def record_new_air_gap(self) -> None:
@@ -73,15 +79,16 @@ class Imports:
         for tag in self._inventory.all_tags():
             self.record_change(tag)
 
-    def _record_if_moved_by_hand(self, tag: Key, image: Image) -> None:
+    def _is_moved_by_hand(self, tag: Key, image: Image) -> bool:
+        """Return whether the tag has just gone back to an image that the node had already, without a pull."""
         digest = image.target.digest
-        has_moved = self._digests.get(tag, digest) != digest
-        self._digests[tag] = digest
+        previous = self._records.get(tag, image)
+        if previous.target.digest == digest or (tag, digest) in self._running_copies:
+            return False
 
-        if (tag, digest) in self._running_copies:
-            del self._running_copies[tag, digest]
-        elif has_moved:
-            self.confirmations.record_time(TagEvent.IMPORTED, tag, digest, image.updated_at)
+        # We don't know of a pull that another mirror has resolved, or this one before a restart. Its manifest is new.
+        manifest = self._inventory.contents.get(digest)
+        return manifest is not None and (manifest.committed_at or 0) <= previous.updated_at
 
     def _advertise(self, tag: Key, *, is_import: bool) -> None:
         is_wanted = is_import and self.admission.exclusion_reason(tag, is_manifest=True) is None

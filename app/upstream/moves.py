@@ -24,7 +24,7 @@ from app.oci.admission import Admission
 from app.oci.key import Digest, Key
 from app.oci.platform import ANY_PLATFORM, own_platform
 from app.upstream.confirmations import Confirmations
-from app.upstream.news import TOPIC, News, NewsBoard, Subject, decode, draw_delay_s, encode, platform_id
+from app.upstream.news import TOPIC, Holders, News, NewsBoard, Subject, decode, draw_delay_s, encode, platform_id
 
 #: An import is broadcast for this many of its platforms at most.
 _MAX_PLATFORMS = 16
@@ -37,7 +37,8 @@ class _PlannedBroadcast(NamedTuple):
 
     digest: Digest
     news: list[News]  # one for each platform
-    due_at: float
+    stored_at: float  # when this node has got the image's manifest
+    due_at: float = 0.0
 
 
 @dataclass(eq=False)
@@ -99,8 +100,8 @@ class TagMoves:
                 self._compare_with_news(tag, is_confirmed=is_confirmed)
 
         for tag, planned in in_turns(list(self._planned.items())):
-            if planned.due_at <= self.clock():
-                self._broadcast_if_news(tag, self._planned.pop(tag))
+            if planned.due_at <= self.clock() and not self._broadcast_if_news(tag, planned):
+                return _BUDGET_DELAY_S
         return max(0.0, min((planned.due_at for planned in self._planned.values()), default=inf) - self.clock())
 
     def _compare_with_news(self, tag: Key, *, is_confirmed: bool) -> None:
@@ -123,7 +124,10 @@ class TagMoves:
 
         # A peer could test guesses of an excluded name against its fingerprint.
         if is_confirmed and age_s is not None and self.admission.exclusion_reason(tag, is_manifest=True) is None:
-            self._plan_broadcast(tag, digest, self._own_news(tag, digest, confirmed_at), self.clock())
+            manifest = self._store.contents.get(digest)
+            stored_at = self._to_monotonic(manifest.committed_at) if manifest and manifest.committed_at else -inf
+            news = self._own_news(tag, digest, confirmed_at)
+            self._plan_broadcast(tag, _PlannedBroadcast(digest, news, stored_at), earliest_at=self.clock())
 
     def _latest_news(self, tag: Key, digest: Digest) -> tuple[News | None, bool]:
         """Return the latest news that concerns this node's image for the tag, and whether it names that very image."""
@@ -150,37 +154,45 @@ class TagMoves:
             if image is not None
         ]
 
-    def _plan_broadcast(self, tag: Key, digest: Digest, news: list[News], earliest_at: float) -> None:
+    def _plan_broadcast(self, tag: Key, planned: _PlannedBroadcast, earliest_at: float) -> None:
         due_at = earliest_at + draw_delay_s(self.directory.cluster_size, self.rng)
 
         # Pulls that follow each other closely must not put the broadcast off for ever.
         if earlier := self._planned.get(tag):
             due_at = min(due_at, earlier.due_at)
-        self._planned[tag] = _PlannedBroadcast(digest, news, due_at)
+        self._planned[tag] = planned._replace(due_at=due_at)
 
-    def _broadcast_if_news(self, tag: Key, planned: _PlannedBroadcast) -> None:
+    def _broadcast_if_news(self, tag: Key, planned: _PlannedBroadcast) -> bool:
+        """Send, drop or put off a broadcast that is due. Returns False if it has to wait for the gossip's budget."""
         marked_at = self._marked_at(tag, planned.digest)
         agreeing = self.directory.peers_showing(tag, planned.digest)
-        has_other_holder = any(member.name not in agreeing for member in self.directory.candidates(tag.fingerprint))
+        holders = Holders(
+            differ=any(member.name not in agreeing for member in self.directory.candidates(tag.fingerprint)),
+            alone_since=-inf if agreeing else planned.stored_at,
+        )
+        unsent = [news for news in planned.news if self._board.is_news(news, holders, marked_at)]
 
-        for index, news in enumerate(planned.news):
-            if not self._board.is_news(news, marked_at=marked_at, has_other_holder=has_other_holder):
-                continue
+        now = self.clock()
+        allowed_at = max((self._board.next_broadcast_at(news.subject) for news in unsent), default=now)
+        if allowed_at <= now:
+            for news in unsent:
+                if not self.directory.try_broadcast(TOPIC, encode(news, self.access.disguise, now)):
+                    return False
+                self._record_news(news)
 
-            now = self.clock()
-            allowed_at = self._board.next_broadcast_at(news.subject)
-            if now < allowed_at or not self.directory.try_broadcast(TOPIC, encode(news, self.access.disguise, now)):
-                self._plan_broadcast(tag, planned.digest, planned.news[index:], max(allowed_at, now + _BUDGET_DELAY_S))
-                return
-            self._record_news(news)
+        del self._planned[tag]
+        if allowed_at > now:
+            self._plan_broadcast(tag, planned, earliest_at=allowed_at)
+        return True
 
     # -- the mark, which the store keeps by the wall clock --
 
     def _marked_at(self, tag: Key, digest: Digest) -> float | None:
-        marked_at = self.confirmations.time_of(TagEvent.OUTDATED, tag, digest)
-        if marked_at is None:
-            return None
-        return self.clock() - max(0.0, self.confirmations.clock() - marked_at)
+        marked_at = self.confirmations.settle_mark(tag, digest)
+        return None if marked_at is None else self._to_monotonic(marked_at)
+
+    def _to_monotonic(self, unix_time: float) -> float:
+        return self.clock() - (self.confirmations.clock() - unix_time)
 
     def _set_mark(self, tag: Key, digest: Digest, at: float | None) -> None:
         wall_time = None if at is None else self.confirmations.clock() - (self.clock() - at)

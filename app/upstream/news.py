@@ -81,7 +81,17 @@ def draw_delay_s(cluster_size: int, rng: Random) -> float:
 
 class _Record(NamedTuple):
     latest: News
+    heard_at: float
     next_broadcast_at: float
+
+
+class Holders(NamedTuple):
+    """What the filters show about the peers that have a tag."""
+
+    #: Whether a peer may have another image than this node.
+    differ: bool
+    #: If no peer shows this node's image, when this node has stored it.
+    alone_since: float = -inf
 
 
 class NewsBoard:
@@ -99,22 +109,28 @@ class NewsBoard:
         return -inf if record is None else record.next_broadcast_at
 
     def record(self, news: News, now: float) -> None:
-        latest = self.latest(news.subject) or news
-        next_at = self.next_broadcast_at(news.subject)
+        known = self._records.get(news.subject, _Record(news, heard_at=-inf, next_broadcast_at=-inf))
+        next_at = known.next_broadcast_at
 
-        # Several nodes may send the same news, which must not use up the tag's broadcasts.
-        if latest is news or latest.image != news.image:
+        # Several nodes may send the same news before they hear each other. That must not use up the tag's broadcasts.
+        if known.latest.image != news.image or known.heard_at < news.confirmed_at:
             burst_began_at = now - (_MAX_BURST - 1) * _BROADCAST_INTERVAL_S
             next_at = min(max(next_at, burst_began_at), now) + _BROADCAST_INTERVAL_S
-        self._records[news.subject] = _Record(max(latest, news, key=lambda each: each.confirmed_at), next_at)
+        latest = max(known.latest, news, key=lambda each: each.confirmed_at)
+        self._records[news.subject] = _Record(latest, now, next_at)
 
-    def is_news(self, own: News, *, marked_at: float | None, has_other_holder: bool) -> bool:
-        """Return whether to broadcast this node's confirmation. `has_other_holder`: a peer may have another image."""
+    def is_news(self, own: News, holders: Holders, marked_at: float | None) -> bool:
+        """Return whether to broadcast this node's confirmation."""
         # The other holders of this image have the same mark, and the tag has now moved back.
         if marked_at is not None:
             return marked_at < own.confirmed_at
 
-        latest = self.latest(own.subject)
-        if latest is None:
-            return has_other_holder
-        return latest.image != own.image and latest.confirmed_at < own.confirmed_at
+        known = self._records.get(own.subject)
+        if known is None:
+            return holders.differ
+        if known.latest.image != own.image:
+            return known.latest.confirmed_at < own.confirmed_at
+
+        # The image had vanished from the cluster. Meanwhile, a new node may have confirmed the others' image without a
+        # broadcast, since all holders agreed. Case: `test_an_image_that_returns_to_the_cluster_is_news_again`.
+        return holders.differ and known.heard_at < holders.alone_since

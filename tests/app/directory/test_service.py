@@ -323,7 +323,7 @@ def test_other_broadcasts_reach_the_peers_within_the_budget_of_the_deltas(seeker
 
     sent_count = sum(holder.service.try_broadcast("other", b"news") for _ in range(3 * MAX_BURST_DELTAS))
 
-    assert MAX_BURST_DELTAS / 2 < sent_count < 2 * MAX_BURST_DELTAS
+    assert MAX_BURST_DELTAS / 4 < sent_count < MAX_BURST_DELTAS
     strict_wait_until_equal("the received broadcasts", lambda: received, [("other", b"news")] * sent_count)
 
 

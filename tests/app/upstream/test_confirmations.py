@@ -220,6 +220,9 @@ def test_the_labels_of_an_earlier_version_show_which_tags_were_imported(
 
 def test_a_pull_that_no_mirror_has_seen_is_no_import() -> None:
     confirmations = _start_mirror(_make_store(pulled_from="app"), air_gaps=AIR_GAP)
+    assert confirmations.imported_at(TAG, RECORD) is None
+
+    confirmations.settle_guess(IMAGE.digest)  # as at a pull by digest
 
     assert confirmations.imported_at(TAG, RECORD) is None
 

@@ -79,9 +79,13 @@ class Node:
         self._store(image)
         self._report_change()
 
-    def copy(self, image: TestImage, *, source: "Node") -> None:
+    def copy(self, image: TestImage, *, source: "Node", restarts_meanwhile: bool = False) -> None:
         self.imports.record_resolution(TAG, image.digest)
         self.confirmations.record_confirmation(TAG, image.digest, source.age_s)
+        if restarts_meanwhile:
+            self._store_blobs(image)
+            self.confirmations.save(TAG, image.digest)  # containerd's store repeats the write until it has the manifest
+            self.restart()
         self._store(image)
         self._report_change()
 
@@ -89,10 +93,13 @@ class Node:
         self.store.drop_image(NAME)
         self._report_change()
 
-    def _store(self, image: TestImage, *, is_imported: bool = False) -> None:
+    def _store_blobs(self, image: TestImage) -> None:
         for blob in image.blobs.values():
             if blob.digest not in self.store.contents:
-                self.store.put_blob(blob.content, sources=())
+                self.store.put_blob(blob.content, sources=(), committed_at=self.cluster.clock())
+
+    def _store(self, image: TestImage, *, is_imported: bool = False) -> None:
+        self._store_blobs(image)
         self.store.inventory.put_image(Image(NAME, image.target, self.cluster.clock(), is_imported=is_imported))
         self.store.report_changes()
         self.confirmations.save(TAG, image.digest)
@@ -217,6 +224,34 @@ def test_marks_go_when_the_tag_moves_back_after_its_canary_was_deleted(cluster: 
 
     assert not old.is_marked
     assert not puller.is_marked
+
+
+def test_an_image_that_returns_to_the_cluster_is_news_again(cluster: Cluster) -> None:
+    old, canary = cluster.add(2)
+    old.pull(OLD)
+    canary.pull(NEW)
+    canary.delete()
+    canary.store.drop_blob(NEW.digest)
+    (newcomer,) = cluster.add(1)
+    newcomer.pull(OLD)  # it has heard nothing, and sees no other image
+
+    canary.pull(NEW)
+    canary.pull(NEW)
+
+    assert newcomer.is_marked
+    assert cluster.broadcast_count == 2
+
+
+def test_a_mark_from_before_the_clock_was_set_back_goes_with_the_next_news(cluster: Cluster) -> None:
+    old, canary = cluster.add(2)
+    old.pull(OLD)
+    canary.pull(NEW)
+    old.confirmations.clock = lambda: cluster.clock() - 3600
+    cluster.pass_time(1)
+
+    canary.pull(OLD)
+
+    assert not old.is_marked
 
 
 def test_a_slow_pull_that_stores_the_old_image_after_the_news_is_marked(cluster: Cluster) -> None:
@@ -357,6 +392,27 @@ def test_a_tag_that_is_set_by_hand_to_an_earlier_copy_is_an_import_of_now(air_ga
     assert user.state.is_import
     assert user.age_s < importer.age_s
     assert importer.is_marked
+
+
+def test_a_pull_that_outlasts_a_restart_of_the_mirror_is_no_import(air_gap: Cluster) -> None:
+    importer, user = air_gap.add(2)
+    importer.load(OLD)
+    user.copy(OLD, source=importer)
+    importer.load(NEW)
+
+    user.copy(NEW, source=importer, restarts_meanwhile=True)
+
+    assert not user.state.is_import
+
+
+def test_a_restart_repeats_no_broadcast_of_an_import(air_gap: Cluster) -> None:
+    foreign, importer = air_gap.add(2)
+    foreign.load(FOREIGN)
+    importer.load(NEW)
+
+    importer.restart()
+
+    assert air_gap.broadcast_count == 1
 
 
 def test_a_deleted_import_leaves_the_filter(air_gap: Cluster) -> None:

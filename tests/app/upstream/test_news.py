@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from app.access.access import Access
-from app.upstream.news import News, NewsBoard, Subject, decode, draw_delay_s, encode
+from app.upstream.news import Holders, News, NewsBoard, Subject, decode, draw_delay_s, encode
 
 SUBJECT = Subject(tag=2**64 - 1, platform=0)
 OLD_IMAGE = 1
@@ -62,7 +62,7 @@ def test_whether_a_confirmation_is_news(
         board.record(News(SUBJECT, *heard), now=200)
     own = News(SUBJECT, NEW_IMAGE, confirmed_at=100)
 
-    assert board.is_news(own, marked_at=marked_at, has_other_holder=has_other_holder) is is_news
+    assert board.is_news(own, Holders(differ=has_other_holder), marked_at) is is_news
 
 
 def test_a_late_broadcast_does_not_replace_a_later_confirmation() -> None:

@@ -211,6 +211,12 @@ def test_importers_of_one_config_do_not_differ() -> None:
     assert choice.refusal is None
 
 
+def test_an_importer_keeps_its_own_digest_of_the_winning_build() -> None:
+    chosen, _ = _choose([Offer(NEW, 3600, IMPORT), Offer(build_index({OWN_PLATFORM: NEW}), 5, IMPORT)])
+
+    assert chosen is NEW
+
+
 @pytest.mark.parametrize("others", [[], [Offer(OLD, 9000)]], ids=["alone", "beside an earlier build"])
 def test_a_build_is_refused_if_a_later_import_is_gone(others: list[Offer]) -> None:
     _, choice = _choose([Offer(NEW, 3600, TagState(outdated_s=5)), *others])
