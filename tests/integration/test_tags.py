@@ -34,7 +34,7 @@ from lab.nodes.lab import Lab
 from lab.nodes.node import Node, PullFailed
 from lab.nodes.upstream import LOGIN, REGISTRY, Request
 from lab.waiting import wait_until
-from tests.integration.chart_nodes import finished_pulls
+from tests.integration.chart_nodes import finished_pulls, is_containerd_1
 from tests.integration.front_door import behind_front_door
 from tests.integration.pushes import push_for_two_platforms, push_image
 
@@ -395,7 +395,8 @@ def test_in_an_outage_a_tag_is_refused_if_its_new_image_is_gone(shared_lab: Lab,
     wait_until_served(returned, holder=canary, at=puller)
 
     with shared_lab.registry_refusing_connections():
-        with pytest.raises(PullFailed, match="the tag has moved"):
+        error = "connection refused" if is_containerd_1(shared_lab.release) else "the tag has moved"
+        with pytest.raises(PullFailed, match=error):
             puller.pull(moved)
         assert "the tag has moved" in puller.rykte.api(f"explain?image={REGISTRY}/{moved}")["summary"]
         ((state, problem),) = finished_pulls(puller, f"{REGISTRY}/{moved}")
