@@ -78,7 +78,7 @@ class Blob:
 def build_image(image: Image) -> Blob:
     """Return the blob that the image's name points to: its index, or else its only manifest."""
     if not image.has_index:
-        return _build_manifest(image, PLATFORMS[0])
+        return _build_manifest(image, image.platform)
 
     manifests = {platform: _build_manifest(image, platform) for platform in PLATFORMS}
     descriptors = [
@@ -90,7 +90,9 @@ def build_image(image: Image) -> Blob:
 
 def _build_manifest(image: Image, platform: str) -> Blob:
     # The author gives each image its own digest, and a copy that of its original.
-    settings = {"os": "linux", "architecture": platform, "author": image.copy_of or image.name}
+    settings = {"os": "linux", "architecture": platform, "author": image.original}
+    if image.created:
+        settings["created"] = image.created
     config = Blob.of(_CONFIG, tail=json.dumps(settings).encode())
     layers = [Blob.of(_LAYER, tail=f"{name} {platform}".encode(), size=size) for name, size in image.named_layers()]
 

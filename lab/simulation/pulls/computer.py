@@ -25,6 +25,7 @@ from lab.simulation.pulls.mirror import Mirror
 from lab.simulation.pulls.network import Machine
 from lab.simulation.pulls.observer import Observer
 from lab.simulation.pulls.scenario import (
+    IMMUTABLE_TAGS,
     Host,
     Layout,
 )
@@ -77,10 +78,10 @@ class Computer:
 
     def _set_up_hosts_toml(self) -> Sequence[HostEntry]:
         """Write the hosts.toml files, and return the servers that containerd will ask for an image, in order."""
-        ensure_hosts_files(self._certs_dir, self._host, _TOKEN)
+        ensure_hosts_files(self._certs_dir, self._host, _TOKEN, is_air_gap=self._world.scenario.is_air_gap)
         servers = read_entries(str(self._certs_dir), registry.NAME)
         if not self._world.scenario.has_mirrors:
-            return servers[-1:]  # only the registry itself
+            return servers[-1:]  # only the registry itself, or in an air gap the mirror's closed port
         return servers
 
     def _build_mirror_config(self) -> Config:
@@ -98,6 +99,8 @@ class Computer:
         }
         if self._host.layout is Layout.SINGLE:
             options["open"] = "true"  # this layout's hosts.toml has no token
+        if self._world.scenario.is_air_gap:
+            options |= IMMUTABLE_TAGS
         config = Config.from_options(options | dict(self._host.options))
         return replace(config, engine="model")  # `World` registers the model of the gossip under this name
 

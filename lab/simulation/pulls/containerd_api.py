@@ -173,12 +173,12 @@ class Channel:
         raise _RpcError(grpc.StatusCode.UNIMPLEMENTED, method)
 
     def _update_labels(self, request: Any) -> None:
-        """Replace those labels of a blob that the request's mask names, and keep the others."""
+        """Replace those labels of a blob that the request's mask names. An empty value deletes its label."""
         old = self.containerd.store.contents[request.info.digest]
         kept = [label for label in old.labels if f"labels.{label.key}" not in request.update_mask.paths]
 
         new = pb.Info(digest=old.digest, size=old.size, created_at=old.created_at)
-        new.labels.extend([*kept, *request.info.labels])
+        new.labels.extend([*kept, *(label for label in request.info.labels if label.value)])
         self.containerd.store.contents[old.digest] = new
 
 

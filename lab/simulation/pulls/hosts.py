@@ -47,7 +47,7 @@ class HostEntry:
     dial_timeout_s: float | None = None
 
 
-def ensure_hosts_files(certs_dir: Path, host: Host, token: str) -> None:
+def ensure_hosts_files(certs_dir: Path, host: Host, token: str, *, is_air_gap: bool) -> None:
     """Write the files for this host's layout, unless another host that shares `certs_dir` has done so.
 
     containerd will send `token` to its mirror, which thereby knows that a request does not come from a pod.
@@ -61,13 +61,13 @@ def ensure_hosts_files(certs_dir: Path, host: Host, token: str) -> None:
         (certs_dir / "_default/hosts.toml").write_text(_SINGLE_FILE)
     else:
         major_version, _ = host.release
-        mirrors = Mirrors((_MIRROR_URL,), containerd=major_version, token=token)
+        mirrors = Mirrors((_MIRROR_URL,), containerd=major_version, token=token, upstream=not is_air_gap)
         HostsFiles(certs_dir).add([Registry.parse(f"https://{registry.NAME}")], mirrors, with_checks=True)
 
 
 @cache  # the files don't change during a run, and a fleet would parse them a thousand times
 def read_entries(certs_dir: str, registry_name: str) -> Sequence[HostEntry]:
-    """Return a registry's entries in the order in which containerd asks them. The last one is the registry itself."""
+    """Return a registry's entries in the order in which containerd asks them. The last one is the file's `server`."""
     file = _find_hosts_file(certs_dir, registry_name)
     document = tomllib.loads(file.read_text()) if file else {"host": {}}
 

@@ -3,7 +3,7 @@
 - `inputs.py`: the hosts, images, pulls and faults that go into a run. Start here.
 - `outcome.py`: what has happened to each pull, and what the mirrors have reported.
 - `broken_pods.py`: adds a pod that can never start to a scenario.
-- `seeds.py`: turns a number into a random scenario, with the help of the four `random_*.py` files.
+- `seeds.py`: turns a number into a random scenario, with the help of the `random_*.py` files.
 
 Tests and the rest of the simulation import all of this from here.
 """
@@ -29,10 +29,12 @@ from lab.simulation.pulls.scenario.inputs import (
     Fault,
     Host,
     Image,
+    Import,
     Layout,
     Mishap,
     Pull,
     RegistryFault,
+    Removal,
     Scenario,
     Secret,
 )
@@ -42,6 +44,7 @@ from lab.simulation.pulls.scenario.outcome import (
     Check,
     Ending,
     Listing,
+    NameChange,
     Outcome,
     PullResult,
     promised_s,
@@ -73,14 +76,17 @@ __all__ = [
     "Fault",
     "Host",
     "Image",
+    "Import",
     "Layout",
     "Listing",
     "Mishap",
     "Mistake",
+    "NameChange",
     "Outcome",
     "Pull",
     "PullResult",
     "RegistryFault",
+    "Removal",
     "Scenario",
     "Secret",
     "promised_s",

@@ -169,8 +169,11 @@ class Image:
     name: str
     layers: Sequence[int]
     base: Sequence[int] = ()
-    #: With an index, each platform has its own layers.
+    #: With an index, each platform has its own layers. Without one, the image is only for `platform`.
     has_index: bool = False
+    platform: str = PLATFORMS[0]
+    #: The date in its config, such as "2026-12-01T00:00:00Z", or "" for none.
+    created: str = ""
     #: The name of an image that has the same content in another repository.
     copy_of: str = ""
     #: Its repository, if that is not `name`.
@@ -187,11 +190,18 @@ class Image:
     def repository(self) -> str:
         return self.pushed_to or self.name
 
+    @property
+    def original(self) -> str:
+        """The name under which an `Outcome` records it. A copy has the same digest as its original."""
+        return self.copy_of or self.name
+
+    def runs_on(self, host: Host) -> bool:
+        return self.has_index or self.platform == host.platform
+
     def named_layers(self) -> list[tuple[str, int]]:
         """Return a name and the size of each layer. Layers with the same name and size have the same digest."""
-        owner = self.copy_of or self.name
         base_layers = [(f"base {number}", size) for number, size in enumerate(self.base)]
-        own_layers = [(f"{owner} {number}", size) for number, size in enumerate(self.layers)]
+        own_layers = [(f"{self.original} {number}", size) for number, size in enumerate(self.layers)]
         return base_layers + own_layers
 
 
@@ -221,6 +231,27 @@ class Pull:
     def accepted_s(self) -> float:
         """When the first attempt begins that the verifier accepts, if nothing else takes time."""
         return self.at_s + self.rejections * BACK_OFF_S
+
+
+@dataclass(frozen=True)
+class Import:
+    """An operator loads an image's archive on a host, with all its platforms. The image gets one of its tags there."""
+
+    host: int
+    image: str
+    at_s: float = 0.0
+    tag_number: int = 0
+    #: There is no archive. The host has the image under another name, and `ctr images tag` gives it this one too.
+    is_only_tagged: bool = False
+
+
+@dataclass(frozen=True)
+class Removal:
+    """The kubelet of a host deletes an image that no pod uses, with all its names. The host need not have it."""
+
+    host: int
+    image: str
+    at_s: float
 
 
 class Mishap(Enum):
@@ -300,6 +331,12 @@ class Scenario:
     #: Decides all random choices during the run.
     seed: int = 0
 
+    #: The images that come and go without a pull.
+    imports: Sequence[Import] = ()
+    removals: Sequence[Removal] = ()
+    #: containerd asks only its mirror, which has `--immutable-tags .` as with the chart. Images come from `imports`.
+    is_air_gap: bool = False
+
     # The registry.
     registry_faults: Sequence[RegistryFault] = ()
     #: The highest speed of one connection to the registry.
@@ -329,8 +366,11 @@ class Scenario:
     #: The pulls of pods that a working registry refuses. They have no limits, and must not harm the `pulls`.
     broken_pulls: Sequence[Pull] = ()
 
-    def image_of(self, pull: Pull) -> Image:
-        (image,) = (image for image in self.images if image.name == pull.image)
+    def image_of(self, event: Pull | Import | Removal) -> Image:
+        return self.image_named(event.image)
+
+    def image_named(self, name: str) -> Image:
+        (image,) = (image for image in self.images if image.name == name)
         return image
 
     def may_pull(self, repository: str, secret: Secret) -> bool:
@@ -386,9 +426,13 @@ class Scenario:
 
     @property
     def troubles(self) -> list[str]:
-        """A short text for each fault of a host or of the registry, and for a change of the registry's speed."""
+        """A short text for each fault of a host or of the registry, and for whatever else can hinder a pull."""
         names = [f"{fault.mishap.name.lower()} {fault.for_s:g} s" for fault in self.faults]
         names += ["registry fault" for _ in self.registry_faults]
+        if self.removals:
+            names.append("deleted images")
+        if self.is_air_gap:
+            names.append("air gap")
         if self.later_uplink:
             names.append(f"uplink times {self.later_uplink / self.uplink:g}")
         return names

@@ -4,8 +4,8 @@ Each host runs containerd and a *mirror*, which is Rykte's process. A pod needs 
 pull until that works. Each secret that it tries gets an `Attempt`, which first *resolves* the image's name to a digest,
 at the registry or at the mirror, and then downloads the blobs.
 
-The attempts and the `AppliedFault`s are the simulation's own record of what has happened. The `Listing`s and the views
-are what the mirrors have told an operator, so a test can compare the two.
+The attempts, `NameChange`s and `AppliedFault`s are the simulation's own record of what has happened. The `Listing`s and
+the views are what the mirrors have told an operator, so a test can compare the two.
 
 Times are seconds from the moment at which the mirrors have started and met, and `inf` means never.
 """
@@ -127,6 +127,18 @@ class AppliedFault:
     to_s: float = inf
 
 
+@dataclass(frozen=True)
+class NameChange:
+    """A name that an `Import` has set on a host, or that a `Removal` has deleted there."""
+
+    host: int
+    #: The image's full name, as in `Attempt`.
+    name: str
+    #: The `Image.original` that the name now means, or "" if it is gone.
+    image: str
+    at_s: float
+
+
 @dataclass
 class PullResult:
     """`seconds` counts from `pull.at_s` to the end of the last attempt; it is infinite if the pull did not finish."""
@@ -166,6 +178,7 @@ class Outcome:
     #: For each repository: the registry's requests, including checks, by kinds such as "HEAD manifests".
     registry_requests: dict[str, Counter[str]] = field(default_factory=dict)
     applied_faults: list[AppliedFault] = field(default_factory=list)
+    name_changes: list[NameChange] = field(default_factory=list)
     #: By the number of the host, if the scenario `is_watched`.
     listings: dict[int, Listing] = field(default_factory=dict)
     #: The results of `Scenario.broken_pulls`.
