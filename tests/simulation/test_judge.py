@@ -9,6 +9,7 @@ Most tests here make up an outcome instead of running a scenario. In their basel
 *holder* is a host that has an image already.
 """
 
+from collections.abc import Sequence
 from dataclasses import replace
 from math import comb
 from typing import NamedTuple
@@ -18,8 +19,10 @@ import pytest
 from lab.simulation.pulls import Simulator
 from lab.simulation.pulls.judge import Judgement, MissKind, SeedRun, judge_outcome, max_misses
 from lab.simulation.pulls.scenario import (
+    IMMUTABLE_TAGS,
     MB,
     NO_DEADLINE,
+    PLATFORMS,
     SHARED_REGISTRIES,
     STALE_TAGS,
     AppliedFault,
@@ -31,6 +34,7 @@ from lab.simulation.pulls.scenario import (
     Listing,
     Mishap,
     Mistake,
+    NameChange,
     Outcome,
     Pull,
     PullResult,
@@ -39,7 +43,7 @@ from lab.simulation.pulls.scenario import (
     Secret,
     with_broken_pod,
 )
-from lab.simulation.pulls.truth import wrong_digests
+from lab.simulation.pulls.truth import needless_refusals, wrong_digests
 
 _IMAGE = Image("app", layers=[10 * MB])
 #: Four hosts pull a new image at once. A single download takes a second.
@@ -247,7 +251,12 @@ def _outage_after_moves(history: list[str], crashed_hosts: list[int], last_pull:
     [
         pytest.param(["old", "new"], [], {"new"}, id="moved"),
         pytest.param(["old", "new", "old"], [], {"old"}, id="moved back"),
-        pytest.param(["old", "new"], [1], {"old", "new"}, id="the new holder is away"),
+        pytest.param(
+            ["old", "new"],
+            [1],
+            {"old", "new"},
+            id="the new holder is away, and the old one got its image too late to hear of the move",
+        ),
     ],
 )
 def test_only_the_latest_image_of_a_running_holder_is_right(
@@ -264,6 +273,135 @@ def test_only_the_latest_image_of_a_running_holder_is_right(
 
     assert is_accepted is (image in right_images)
     assert any(wrong_digests(_outage_after_moves(history, crashed_hosts, without_failed_request)))
+
+
+# -- an error instead of an old image, but no needless one --
+
+_TAG = "a.test/app:v1"
+_CLIENT = 3
+_ERROR = "error"
+
+
+def _right_results(outcome: Outcome) -> set[str]:
+    """Return which of "old", "new" and an error the judge accepts for a further pull of the client, at 100 s.
+
+    It does not ask where an image has come from, so it may accept one that no host has.
+    """
+    failure = Attempt(_TAG, began_s=100, refused_s=100, ended_s=100, ending=Ending.FAILED)
+    last_pulls = {
+        image: _pull_of_tag(_CLIENT, image, at_s=100, is_resolved_by_mirror=True, refused_s=100)
+        for image in ("old", "new")
+    }
+    last_pulls[_ERROR] = replace(last_pulls["old"], attempts=[failure])
+
+    outcomes = {result: replace(outcome, pulls=[*outcome.pulls, pull]) for result, pull in last_pulls.items()}
+    return {result for result, each in outcomes.items() if not [*wrong_digests(each), *needless_refusals(each)]}
+
+
+def _outcome_of(events: Sequence[PullResult | NameChange | AppliedFault], scenario: Scenario) -> Outcome:
+    return Outcome(
+        scenario,
+        pulls=[event for event in events if isinstance(event, PullResult)],
+        name_changes=[event for event in events if isinstance(event, NameChange)],
+        applied_faults=[event for event in events if isinstance(event, AppliedFault)],
+    )
+
+
+def _deleted(host: int, at_s: float) -> NameChange:
+    return NameChange(host, _TAG, image="", at_s=at_s)
+
+
+def _imported(host: int, image: str, at_s: float) -> NameChange:
+    return NameChange(host, _TAG, image, at_s)
+
+
+def _away(host: int, from_s: float, to_s: float = 200) -> AppliedFault:
+    return AppliedFault(Mishap.CRASH, host, from_s, to_s)
+
+
+_BACK = _pull_of_tag(2, "old", at_s=40)
+
+
+@pytest.mark.parametrize(
+    ("events", "options", "expected"),
+    [
+        pytest.param([], {}, {"new"}, id="both images are there"),
+        pytest.param([_deleted(1, 30)], {}, {"new", _ERROR}, id="the new image is deleted"),
+        pytest.param([_away(1, 30)], {}, {"new", _ERROR}, id="its holder is away"),
+        pytest.param([_deleted(1, 30), _away(0, 25, 30)], {}, {"new", _ERROR}, id="the old holder has restarted"),
+        pytest.param([_deleted(1, 30), _away(0, 19, 21)], {}, {"old", "new", _ERROR}, id="it missed the broadcast"),
+        pytest.param([_away(1, 19)], {}, {"old", "new", _ERROR}, id="nobody has sent a broadcast"),
+        pytest.param(
+            [_deleted(1, 30), _away(0, 19, 21), _pull_of_tag(2, "old", at_s=5)],
+            {},
+            {"new", _ERROR},
+            id="only one of two old holders missed it",
+        ),
+        pytest.param([_deleted(1, 30)], STALE_TAGS, {"old", "new"}, id="stale tags"),
+        pytest.param([_deleted(1, 30)], IMMUTABLE_TAGS, {"old", "new"}, id="immutable tags"),
+        pytest.param([_deleted(1, 30), _BACK], {}, {"old"}, id="the tag has moved back"),
+        pytest.param(
+            [_deleted(1, 30), _BACK, _deleted(2, 50)],
+            {},
+            {"old", "new"},
+            id="the only holder has heard that it moved back",
+        ),
+        pytest.param([_BACK, _deleted(2, 50)], {}, {"old", _ERROR}, id="the image in between has the later date"),
+        pytest.param(
+            [_deleted(1, 30), _BACK, _deleted(2, 50), _away(0, 39, 41)],
+            {},
+            {"old", "new", _ERROR},
+            id="the only holder has missed that it moved back",
+        ),
+    ],
+)
+def test_in_an_outage_an_error_is_right_only_if_the_latest_image_is_gone(
+    events: list[PullResult | NameChange | AppliedFault], options: dict[str, str], expected: set[str]
+) -> None:
+    """Host 0 pulls "old" at 0 s, and host 1 "new" at 20 s. The tag moves back at 40 s. The registry fails at 60 s."""
+    old = replace(_IMAGE, name="old", pushed_to="app", pushed_at_s=0)
+    images = [
+        _IMAGE,
+        old,
+        replace(old, name="new", pushed_at_s=20),
+        replace(old, name="back", copy_of="old", pushed_at_s=40),
+    ]
+    outage = RegistryFault(status=503, at_s=60, for_s=100)
+    scenario = replace(_ROLLOUT, hosts=[Host(options=options)] * 4, images=images, registry_faults=[outage])
+    pulls = [_pull_of_tag(0, "old", at_s=0), _pull_of_tag(1, "new", at_s=20)]
+
+    assert _right_results(_outcome_of([*pulls, *events], scenario)) == expected
+
+
+_UPDATE = _imported(0, "new", at_s=20)
+
+
+@pytest.mark.parametrize(
+    ("events", "expected"),
+    [
+        pytest.param([_UPDATE], {"new"}, id="an update"),
+        pytest.param([_UPDATE, _imported(0, "old", at_s=40)], {"old"}, id="a rollback"),
+        pytest.param([_UPDATE, _imported(2, "old", at_s=40)], {_ERROR}, id="importers differ"),
+        pytest.param([_UPDATE, _imported(2, "old", at_s=10), _away(2, 15)], {"new"}, id="the other importer is away"),
+        pytest.param([_UPDATE, _away(0, 30)], {"new", _ERROR}, id="only a copy of the old build is left"),
+        pytest.param([_UPDATE, _away(0, 30), _away(1, 19, 21)], {"old", "new", _ERROR}, id="it missed the broadcast"),
+        pytest.param(
+            [_UPDATE, _pull_of_tag(2, "new", at_s=30, is_resolved_by_mirror=True), _away(0, 40)],
+            {"new"},
+            id="copies of both builds are left",
+        ),
+        pytest.param([_UPDATE, _imported(2, "arm", at_s=40)], {"new"}, id="a later import for another platform"),
+    ],
+)
+def test_in_an_air_gap_the_imports_decide(
+    events: list[PullResult | NameChange | AppliedFault], expected: set[str]
+) -> None:
+    """Host 0 imports "old" at 0 s, and host 1 pulls it at 5 s."""
+    builds = [replace(_IMAGE, name="old"), replace(_IMAGE, name="new"), Image("arm", [1000], platform=PLATFORMS[1])]
+    scenario = replace(_ROLLOUT, images=[_IMAGE, *builds], is_air_gap=True)
+    beginning = [_imported(0, "old", at_s=0), _pull_of_tag(1, "old", at_s=5, is_resolved_by_mirror=True)]
+
+    assert _right_results(_outcome_of([*beginning, *events], scenario)) == expected
 
 
 # -- a run of many seeds --

@@ -8,6 +8,7 @@ A *failure* must never happen, and fails the run at once:
 - A mirror has raised an error, or a pull has got a wrong image.
 - A pod has got an image that a working registry would refuse it.
 - A pull has failed more often than in the baseline.
+- In an outage or an air gap, a pull has failed although a running host had the right image.
 
 A *miss* harms no pod, but shows that the mirrors have done worse than they should:
 
@@ -36,7 +37,7 @@ from lab.simulation.pulls.scenario import (
     Scenario,
     promised_s,
 )
-from lab.simulation.pulls.truth import leaked_images, wrong_digests, wrong_listings
+from lab.simulation.pulls.truth import leaked_images, needless_refusals, wrong_digests, wrong_listings
 
 #: The share of all seeds that may have a miss of one kind. CONTRIBUTING.md has the measured rates.
 _MAX_MISS_RATE = 0.005
@@ -84,7 +85,12 @@ def judge_outcome(outcome: Outcome, baseline: Outcome) -> Judgement:
         return Judgement(failures=outcome.errors)
 
     judgement = Judgement(
-        failures=[*_failed_pulls(outcome, baseline), *wrong_digests(outcome), *leaked_images(outcome)],
+        failures=[
+            *_failed_pulls(outcome, baseline),
+            *wrong_digests(outcome),
+            *needless_refusals(outcome),
+            *leaked_images(outcome),
+        ],
         misses=[(MissKind.LISTING, problem) for problem in wrong_listings(outcome)],
     )
     _judge_promise(outcome, baseline, judgement)
@@ -171,7 +177,9 @@ def _pulls_with_promise(outcome: Outcome) -> Iterator[PullResult]:
 def _judge_last_pull(outcome: Outcome, judgement: Judgement) -> None:
     """Add a miss if the last pull ends too late. This also covers the pulls to which the promise does not apply."""
     max_s = _last_obstacle_s(outcome.scenario) + _max_download_s(outcome.scenario)
-    last_s = max((result.pull.at_s + result.seconds for result in outcome.pulls), default=0)
+    # A pod that was deleted after its failures has no end. The rules for failures judge it.
+    awaited = [result for result in outcome.pulls if len(result.failures) < result.pull.max_failures]
+    last_s = max((result.pull.at_s + result.seconds for result in awaited), default=0)
     if last_s > max_s:
         text = f"the last pull ends after {last_s:.1f} s, the limit is {max_s:.1f} s"
         judgement.add_miss(MissKind.TIME, text, is_gross=last_s > _GROSS_FACTOR * max_s)

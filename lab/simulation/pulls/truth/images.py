@@ -14,14 +14,18 @@ is a *confirmation*, and the image with the latest confirmation must win. For ex
     40 s  The registry goes down.
     55 s  n2 pulls app:v1, and its mirror resolves the tag.
 
-n2 must get B. That image is *stale*, since the tag has moved on, but no host has C. Image A would be wrong, unless n1's
-mirror was *away*: stopped, frozen or without a network.
+n2 must get B. That image is *stale*, since the tag has moved on, but no host has C. Image A is wrong even if n1 has
+deleted B, or if its mirror is *away*: stopped, frozen or without a network. For n1 has broadcast the move at 25 s, and
+n0 must remember that. The pull then has to fail. It may get A only if n0's mirror was away at 25 s and so has missed
+the broadcast, or if n2 has `--stale-tags` or `--immutable-tags`.
 
 So there are three questions about a tag that a mirror has resolved, and this file has a section for each:
 
 1. Was the mirror allowed to respond, or should containerd have asked the registry first?
 2. Was a stale image allowed?
 3. If so, has the latest confirmation won?
+
+An air gap has rules of its own, which are in `air_gaps.py`.
 
 All times are seconds on the scenario's clock. The time of an event that has never happened is `inf`.
 """
@@ -31,10 +35,8 @@ from collections.abc import Iterator
 from math import inf
 
 from lab.simulation.pulls.scenario import (
-    STOPS_MIRROR,
-    TINY_SAMPLE,
     Attempt,
-    Ending,
+    Host,
     Layout,
     Mishap,
     Outcome,
@@ -42,6 +44,8 @@ from lab.simulation.pulls.scenario import (
     RegistryFault,
     Scenario,
 )
+from lab.simulation.pulls.truth.air_gaps import objections_to_build
+from lab.simulation.pulls.truth.history import TagHistory
 
 #: The faults during which a host's requests to the registry get no response.
 _CUTS_OFF_REGISTRY = Mishap.NO_NETWORK, Mishap.NO_REGISTRY, Mishap.REBOOT
@@ -50,10 +54,6 @@ _MIN_OUTAGE_S = 10.0
 #: A failure must be this old before the next attempt counts as the kubelet's retry, which comes after 10 s. A younger
 #: failure may belong to the same try, since the kubelet goes through a pod's pull secrets without a pause.
 _MIN_FAILURE_AGE_S = 5.0
-#: A mirror broadcasts each new image of its host. All running mirrors have got that broadcast after this time.
-_BROADCAST_S = 3.0
-#: Mirrors also compare their knowledge regularly. After this time, they know even what no broadcast has told them.
-_CATCH_UP_S = 25.0
 
 
 def wrong_digests(outcome: Outcome) -> Iterator[str]:
@@ -74,6 +74,11 @@ def _problems_with_image(outcome: Outcome, pull: Pull, attempt: Attempt) -> Iter
     host = pull.host
     problem = f"wrong image: n{host} gets {attempt.image} in the pull of {attempt.name} at {attempt.began_s:.2f} s"
     is_tag_from_mirror = pull.by_tag and attempt.is_resolved_by_mirror
+
+    if is_tag_from_mirror and outcome.scenario.is_air_gap:
+        for objection in objections_to_build(outcome, host, attempt):
+            yield f"{problem}, but {objection}"
+        return
 
     if is_tag_from_mirror and not _may_mirror_respond(outcome, host, attempt):
         yield f"{problem} from the cluster, although this request has not failed at the registry"
@@ -151,7 +156,7 @@ def _is_during_outage(outcome: Outcome, host: int, attempt: Attempt) -> bool:
     """Return whether the registry was down for this host while the attempt was resolving its name."""
     outages = [(fault.from_s, fault.to_s) for fault in outcome.faults_of(host, mishaps=_CUTS_OFF_REGISTRY)]
     for fault in outcome.scenario.registry_faults:
-        if _is_outage_for(attempt, fault, outcome.scenario):
+        if is_outage_for(attempt, fault, outcome.scenario):
             outages.append((fault.at_s, fault.at_s + fault.for_s))
 
     # Two different faults may meet these two conditions. A mirror checks the registry only now and then, so it can't
@@ -161,7 +166,7 @@ def _is_during_outage(outcome: Outcome, host: int, attempt: Attempt) -> bool:
     return began_long_ago and overlaps_attempt
 
 
-def _is_outage_for(attempt: Attempt, fault: RegistryFault, scenario: Scenario) -> bool:
+def is_outage_for(attempt: Attempt, fault: RegistryFault, scenario: Scenario) -> bool:
     """Return whether this fault gives each request for the attempt's tag a 5xx, or no response."""
     _registry, _, repository_and_tag = attempt.name.partition("/")
     repository, _, tag = repository_and_tag.partition(":")
@@ -179,83 +184,21 @@ def _is_outage_for(attempt: Attempt, fault: RegistryFault, scenario: Scenario) -
 
 
 def _objections_to_stale_image(outcome: Outcome, host: int, attempt: Attempt) -> Iterator[str]:
-    """Yield a message for each holder whose image should have won over the one that this attempt has got."""
-    confirmations = _confirmations_of_image(outcome, attempt)
-    if not confirmations:
+    """Yield a message for each holder that should have kept this attempt from getting its image."""
+    history = TagHistory(outcome, host, attempt)
+    last_confirmed_s = history.last_confirmed_s(attempt.image)
+    if last_confirmed_s == -inf:
         yield "the registry has never returned that for this tag"
         return
-    last_confirmed_s = max(confirmation.resolved_s for _, confirmation in confirmations)
 
-    for holder in range(len(outcome.scenario.hosts)):
-        holders_pull = _last_known_pull(outcome, holder, attempt)
-        if holders_pull is None or holders_pull.image == attempt.image:
-            continue
+    for copy in history.copies_in_reach():
+        if copy.image != attempt.image and history.remembered_confirmation_s(copy) > last_confirmed_s:
+            yield f"n{copy.host} has {copy.image}, which the registry has confirmed later"
 
-        is_confirmed_later = _remembered_confirmation_s(outcome, holder, holders_pull) > last_confirmed_s
-        if is_confirmed_later and _could_ask(outcome, host, holder, attempt):
-            yield f"n{holder} has {holders_pull.image}, which the registry has confirmed later"
+    if not accepts_old_images(outcome.scenario.hosts[host]):
+        yield from history.news_of_successors(attempt.image)
 
 
-def _confirmations_of_image(outcome: Outcome, attempt: Attempt) -> list[tuple[int, Attempt]]:
-    """Return all attempts so far in which the registry gave the same image for the same tag, each with its host."""
-    confirmations = []
-    for result in outcome.pulls:
-        for other in result.attempts:
-            has_same_result = other.name == attempt.name and other.image == attempt.image
-            if has_same_result and not other.is_resolved_by_mirror and other.resolved_s <= attempt.resolved_s:
-                confirmations.append((result.pull.host, other))
-    return confirmations
-
-
-def _last_known_pull(outcome: Outcome, holder: int, attempt: Attempt) -> Attempt | None:
-    """Return the holder's last pull of the attempt's tag that all mirrors must have known of when the attempt began."""
-    pulls = [other for other in outcome.attempts_of(holder) if other.name == attempt.name]
-    successes = [pull for pull in pulls if pull.ending is Ending.DONE]
-    known = [success for success in successes if _known_to_all_s(outcome, success) < attempt.began_s]
-    return max(known, key=lambda success: success.ended_s, default=None)
-
-
-def _known_to_all_s(outcome: Outcome, success: Attempt) -> float:
-    """Return the time by which all mirrors must know of this successful pull."""
-    # A mirror saves its broadcast if many hosts have the image already. "Many" is more than any seed has, unless the
-    # scenario lowers that limit to `TINY_SAMPLE`.
-    is_common = outcome.scenario.has_tiny_samples and len(_confirmations_of_image(outcome, success)) > TINY_SAMPLE
-    may_lack_broadcast = is_common or success.is_resolved_by_mirror
-    return success.ended_s + (_CATCH_UP_S if may_lack_broadcast else _BROADCAST_S)
-
-
-def _remembered_confirmation_s(outcome: Outcome, holder: int, success: Attempt) -> float:
-    """Return the time of confirmation that the holder's mirror must at least have stored for the image of this pull.
-
-    The result is `-inf` if any time is excusable. Such a holder need not win against anybody.
-    """
-    # A mirror that was away during the pull finds the image later, and can only guess when it was confirmed.
-    if _was_away(outcome, holder, from_s=success.began_s - _BROADCAST_S, to_s=success.ended_s + _BROADCAST_S):
-        return -inf
-
-    if not success.is_resolved_by_mirror:
-        return success.began_s
-
-    # This holder has got the image in an outage itself, and has copied the time from an earlier holder. We don't know
-    # from which, so the earliest of their times counts. They all had it from the registry, so the recursion ends there.
-    earlier_holders_times_s = [
-        _remembered_confirmation_s(outcome, earlier_holder, confirmation)
-        for earlier_holder, confirmation in _confirmations_of_image(outcome, success)
-    ]
-    return min(earlier_holders_times_s, default=-inf)
-
-
-def _could_ask(outcome: Outcome, host: int, holder: int, attempt: Attempt) -> bool:
-    """Return whether the host's mirror must have known of the holder, and could reach it during this attempt."""
-    if holder == host:
-        return True
-
-    # After an absence of either mirror, the two need some time to learn of each other's images again.
-    from_s = attempt.began_s - _CATCH_UP_S
-    return not any(_was_away(outcome, either, from_s=from_s, to_s=attempt.resolved_s) for either in (host, holder))
-
-
-def _was_away(outcome: Outcome, host: int, *, from_s: float, to_s: float) -> bool:
-    """Return whether the host's mirror was stopped, frozen or without a network at some time between these two."""
-    absences = outcome.faults_of(host, mishaps=(*STOPS_MIRROR, Mishap.NO_NETWORK))
-    return any(absence.from_s <= to_s and from_s <= absence.to_s for absence in absences)
+def accepts_old_images(host: Host) -> bool:
+    """Return whether this host takes the latest image that is left, even if the tag is known to have moved on."""
+    return "stale_tags" in host.options or "immutable_tags" in host.options
