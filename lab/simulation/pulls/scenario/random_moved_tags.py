@@ -5,6 +5,7 @@ disagree if they have pulled the tag before and after a move. Each seed provokes
 
     0 to 3 s        All hosts but two pull the tag's first image.
     15, 25, 35 s    At the last one to three of these times, the tag moves. One or two hosts then pull it.
+    3.5 s later     Their kubelets may delete that image again.
     40 or 65 s      The registry fails, and four hosts pull the tag.
     55 s later      In a *second wave*, the hosts may pull one tag again, still without the registry.
 
@@ -26,6 +27,7 @@ from lab.simulation.pulls.scenario.inputs import (
     Mishap,
     Pull,
     RegistryFault,
+    Removal,
     Scenario,
 )
 
@@ -131,3 +133,30 @@ def with_second_wave(scenario: Scenario, rng: Random) -> Scenario:
         faults=[*scenario.faults, *faults],
         registry_faults=[replace(outage, for_s=80)],
     )
+
+
+def with_lost_images(scenario: Scenario, rng: Random) -> Scenario:
+    """In two of three seeds, let kubelets delete images that were pulled after a move, so that only older ones remain.
+
+    In half of these, one mirror is also away during a move, and so misses its broadcast.
+    """
+    if rng.random() < 1 / 3:
+        return scenario
+
+    moved_to = [image for image in scenario.images if image.pushed_at_s > 0]
+    removals = [
+        Removal(host, image.name, at_s=image.pushed_at_s + 3.5)
+        for image in moved_to
+        if rng.random() < 0.5
+        for host in _hosts_that_follow_move(scenario, image)
+    ]
+
+    mishap = rng.choice([Mishap.RESTART, Mishap.CRASH, Mishap.FREEZE])
+    absence = Fault(mishap, rng.choice(moved_to).pushed_at_s, for_s=3, host=rng.randrange(len(scenario.hosts)))
+    return replace(scenario, removals=removals, faults=[*scenario.faults, *rng.choice([[], [absence]])])
+
+
+def _hosts_that_follow_move(scenario: Scenario, image: Image) -> list[int]:
+    """Return the hosts that pull the tag just after it has moved to this image."""
+    pulls_of_tag = [pull for pull in scenario.pulls if pull.image == image.repository]
+    return [pull.host for pull in pulls_of_tag if 0 < pull.at_s - image.pushed_at_s <= 2]

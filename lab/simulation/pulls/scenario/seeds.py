@@ -4,7 +4,8 @@ Each seed begins as a plain *rollout*, in which a few hosts pull the same images
 *mirror*, which is Rykte's process. This file decides what is then added to the rollout, or which story replaces it:
 
 - *Crawling holders*: the hosts that have an image already become very slow.
-- *Moved tags*: tags move to new images, and then the registry fails.
+- *Moved tags*: tags move to new images, and then the registry fails. The new images may be gone by then.
+- *Air gaps*: there is no registry, and operators import several builds under one tag.
 - *Busy hosts*: one or two hosts pull many images at once.
 - *Tenants*: pods ask for each other's private images, before and in an outage.
 
@@ -14,12 +15,14 @@ numbers have no deeper meaning unless a comment gives one.
 """
 
 from dataclasses import replace
+from enum import Enum, auto
 from random import Random
 
 from lab.simulation.pulls.scenario.broken_pods import Mistake, with_broken_pod
 from lab.simulation.pulls.scenario.inputs import STALE_TAGS, Layout, RegistryFault, Scenario
+from lab.simulation.pulls.scenario.random_air_gaps import draw_air_gap
 from lab.simulation.pulls.scenario.random_busy_hosts import with_busy_hosts
-from lab.simulation.pulls.scenario.random_moved_tags import with_moved_tags, with_second_wave
+from lab.simulation.pulls.scenario.random_moved_tags import with_lost_images, with_moved_tags, with_second_wave
 from lab.simulation.pulls.scenario.random_rollouts import draw_rollout, with_crawling_holders
 from lab.simulation.pulls.scenario.random_tenants import draw_tenants, with_intruders
 
@@ -46,19 +49,35 @@ def _with_broken_pods(scenario: Scenario, rng: Random) -> Scenario:
     return scenario
 
 
+class Story(Enum):
+    ROLLOUT = auto()
+    CRAWLING_HOLDERS = auto()
+    MOVED_TAGS = auto()
+    TENANTS = auto()
+    AIR_GAP = auto()
+
+
+def story_of(seed: int) -> Story:
+    """Choose by remainders of the seed, so that even a short run of consecutive seeds meets each story."""
+    if seed % 10 == 1:
+        return Story.TENANTS
+    if seed % 32 in (25, 28, 30):
+        return Story.AIR_GAP
+    if seed % 28 == 26:  # even, since in odd seeds a mirror never gives up on slow hosts
+        return Story.CRAWLING_HOLDERS
+    return Story.MOVED_TAGS if seed % 11 in (2, 6, 9) else Story.ROLLOUT
+
+
 def _draw_story(seed: int) -> Scenario:
-    """Return the pulls of a seed that must work, with their cluster and their faults. Some seeds have no fault.
-
-    Remainders of the seed choose most stories, so that even a short run of consecutive seeds meets each of them.
-    """
+    """Return the pulls of a seed that the judge has limits for, with their cluster and their faults, if any."""
+    story = story_of(seed)
     has_cells = seed % 5 == 4
-    has_crawling_holders = seed % 28 == 26  # even, since in odd seeds a mirror never gives up on slow hosts
-    has_moved_tags = seed % 11 in (2, 6, 9)
     has_outage_behind_login = seed % 8 == 7
-    has_tenants = seed % 10 == 1
 
-    if has_tenants:
+    if story is Story.TENANTS:
         return draw_tenants(seed)
+    if story is Story.AIR_GAP:
+        return draw_air_gap(seed)
 
     scenario = draw_rollout(seed)
     rng = Random(f"parallel pulls {seed}")
@@ -72,11 +91,12 @@ def _draw_story(seed: int) -> Scenario:
         # Rykte divides a large cluster into *cells*, but only if it has more nodes than two cells.
         scenario = replace(scenario, hosts_per_cell=(len(hosts) - 1) / 2)
 
-    if has_crawling_holders:
+    if story is Story.CRAWLING_HOLDERS:
         return with_crawling_holders(scenario, rng)
-    if has_moved_tags:
+    if story is Story.MOVED_TAGS:
         scenario = with_moved_tags(scenario, Random(f"moved tags {seed}"))
-        return with_second_wave(scenario, Random(f"second wave {seed}"))
+        scenario = with_second_wave(scenario, Random(f"second wave {seed}"))
+        return with_lost_images(scenario, Random(f"lost images {seed}"))
 
     if is_busy:
         scenario = with_busy_hosts(scenario, rng)
