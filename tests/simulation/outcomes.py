@@ -1,6 +1,10 @@
 """Questions that several files ask about the outcome of simulated pulls."""
 
 from lab.simulation.pulls.scenario import Outcome, PullResult
+from lab.simulation.pulls.truth import needless_refusals, wrong_digests
+
+#: In place of an image's name: the pull has got no digest.
+REFUSED = ""
 
 
 def pull_of(outcome: Outcome, host: int, image: str = "app") -> PullResult:
@@ -17,6 +21,13 @@ def pull_of_last_host(outcome: Outcome) -> PullResult:
 def received_images(result: PullResult) -> list[str]:
     """Return the image to which each attempt of this pull has resolved its name, or "" if it has got no digest."""
     return [attempt.image for attempt in result.attempts]
+
+
+def judged_images(outcome: Outcome) -> list[str]:
+    """Return the image of each pull's last attempt. Asserts that the judge objects to no image and to no refusal."""
+    objections = [*wrong_digests(outcome), *needless_refusals(outcome)]
+    assert not objections, objections
+    return [result.attempts[-1].image for result in outcome.pulls]
 
 
 def has_logged(outcome: Outcome, text: str) -> bool:

@@ -25,12 +25,14 @@ Start with `scenario/`, which describes what goes into a run and what comes out.
 - `observer.py` and `admin_api.py`: an operator who asks the mirrors what is going on
 - `faults.py`: crashes, slow links and the other faults of a host
 
-**The verdict.** `truth/` checks that each pull has got the right image, that no pod has got one without access, and
-that the mirrors list their pulls correctly. `judge.py` adds limits on the time and on the registry's traffic.
+**The verdict.** `truth/` checks that each pull has got the right image, that none was refused needlessly, that no pod
+has got an image without access, and that the mirrors list their pulls correctly. `judge.py` adds limits on the time and
+on the registry's traffic.
 
 **Large clusters.** Three modules build a scenario from a few figures: `fleet.py` for rollouts on many hosts, `cloud.py`
-for rollouts in a cloud, and `moved_tag.py` for outages. `fleet_world.py` runs them, with the CPU costs of `load.py`.
-`costs.py` prints the registry's requests in a rollout, and the size of a node's filter.
+for rollouts in a cloud, and `moved_tag.py` for moved tags. `fleet_world.py` runs them, with the CPU costs of `load.py`.
+`costs.py` prints the registry's requests in a rollout, and the size of a node's filter. `old_images.py` prints how
+many pulls of a moved tag get an old image or are refused.
 """
 
 import os

@@ -68,6 +68,13 @@ class FleetWorld(World):
 
         if scenario.synchronised_at_s:
             self._broadcast_everything_until(scenario.synchronised_at_s)
+            KERNEL.call_later(-self.now_s(), self._end_first_syncs)
+
+    def _end_first_syncs(self) -> None:
+        """Let the mirrors act as if they had got the filters of all others. Until then, they handle no moved tag."""
+        for computer in self._computers:
+            if computer.mirror is not None:
+                computer.mirror.process.call_later(0.0, computer.mirror.node.directory.first_sync.set)
 
     def _broadcast_everything_until(self, at_s: float) -> None:
         """Make up for the missing anti-entropy.
