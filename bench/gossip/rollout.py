@@ -13,7 +13,9 @@ The real gossip protocol is too slow to simulate for so many nodes. So a broadca
 knowledge by HTTP, as real ones do. The bytes are those of the deltas' payloads, each counted once; the gossip delivers
 each of them to a node about 16 times.
 
-Usage: python -m bench.gossip.rollout [--nodes N] [SECONDS ...]
+With `--moving-tags`, it counts the broadcasts that say that a tag has moved instead (`moving_tags.py`).
+
+Usage: python -m bench.gossip.rollout [--nodes N] [--moving-tags N] [SECONDS ...]
 """
 
 import argparse
@@ -29,6 +31,7 @@ from app.directory.announcer import Announcer
 from app.directory.own_filter import OwnFilter
 from app.directory.tombstones import tombstone_of
 from app.directory.versions import Delta, encode_delta, origin_of
+from bench.gossip import moving_tags
 
 _LAYERS = 15
 _ONE_PULL_S = 6.0
@@ -44,7 +47,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("durations", metavar="SECONDS", type=float, nargs="*", default=[30.0, 300.0])
     parser.add_argument("--nodes", type=int, default=5000)
+    parser.add_argument("--moving-tags", metavar="N", type=int, help="so many tags move twice an hour")
     options = parser.parse_args()
+
+    if options.moving_tags:
+        print(*moving_tags.table_lines(options.nodes, options.moving_tags), sep="\n")
+        return
 
     print("rollout s  tag    deltas  payload kB")
     for duration_s in options.durations:
