@@ -26,6 +26,7 @@ from lab.simulation.pulls.moved_tag import MovedTag
 from lab.simulation.pulls.scenario import (
     IMMUTABLE_TAGS,
     PLATFORMS,
+    STALE_TAGS,
     Fault,
     Host,
     Image,
@@ -109,15 +110,15 @@ def test_the_newer_image_wins_although_its_holder_responds_late(
 def test_a_frozen_holder_is_awaited_for_only_five_seconds(
     run_allowing_failures: Run,
 ) -> None:
-    """The only holder of the newer image stays frozen, so the pod gets the older one."""
+    """The only holder of the newer image stays frozen, so the attempt fails. A later one gets that image."""
     freeze = Fault(Mishap.FREEZE, at_s=39.9, for_s=30, host=NEW_HOLDER)
 
     outcome = run_allowing_failures(moved_tag_in_known_outage(freeze))
 
-    pull = pull_of(outcome, host=CLIENT, image="new")
-    assert pull.failures == []
-    assert pull.attempts[-1].image == "old"
-    assert 5 < pull.seconds < 6
+    first, *_, last = pull_of(outcome, host=CLIENT, image="new").attempts
+    assert not first.has_digest
+    assert 5 < first.ended_s - first.began_s < 6
+    assert last.image == "new"
 
 
 # -- finding the holders --
@@ -350,7 +351,7 @@ def test_a_copy_of_the_winner_wins_without_its_first_holder(run_allowing_failure
 
 
 def test_a_fresh_copy_of_an_old_image_still_loses(run_allowing_failures: Run) -> None:
-    """The copier gets "a" while the holder of "b" is away, and so has the latest pull of all.
+    """With `--stale-tags`, the copier gets "a" while the holder of "b" is away, and so has the latest pull of all.
 
     But only the registry can confirm an image, so "b" wins again when its holder returns.
     """
@@ -358,8 +359,9 @@ def test_a_fresh_copy_of_an_old_image_still_loses(run_allowing_failures: Run) ->
     before_outage = [(has_a, WHILE_A_S), (has_b, WHILE_B_S)]
     newer_holder_is_away = Fault(Mishap.CRASH, at_s=18, for_s=20, host=has_b)
     in_outage = [(copier, START_S), (copier, 65), (has_b, 65)]
+    scenario = tag_that_moves_twice([*before_outage, *in_outage], newer_holder_is_away)
 
-    outcome = run_allowing_failures(tag_that_moves_twice([*before_outage, *in_outage], newer_holder_is_away))
+    outcome = run_allowing_failures(replace(scenario, hosts=[Host(), Host(), Host(options=STALE_TAGS)]))
 
     assert images_in_outage(outcome) == ["a", "b", "b"]
 
