@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from hashlib import sha256
 from random import Random
 
-from app.upstream.news import News, NewsBoard, Subject, draw_delay_s, encode
+from app.upstream.news import Holders, News, NewsBoard, Subject, draw_delay_s, encode
 
 _MOVES_PER_HOUR = 2
 _SIMULATED_MOVES = 20
@@ -73,7 +73,7 @@ class _MovingTag:
             self._boards[group].record(heard, arrived_at)
 
         board = self._rng.choice(self._boards)
-        if not board.is_news(news, marked_at=None, has_other_holder=True):
+        if not board.is_news(news, Holders(differ=True), marked_at=None):
             return False
 
         for turn, group in enumerate(self._rng.sample(range(_GROUPS), _GROUPS), start=1):
