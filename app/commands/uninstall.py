@@ -15,15 +15,15 @@ import os
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import click
 
 from app.commands.mirror import remove
-from app.config.values import seconds
+from app.commands.waiting import Progress, parse_timeout, poll_until_complete
 from app.kubernetes.api import KubernetesApi, KubernetesError, Resource, api_server_url, read_account_file
+from app.kubernetes.daemon_sets import current_status, owning_daemonset, target_node
 
-_POLL_INTERVAL_S = 1.0
 _TIMEOUT_ADVICE = (
     "containerd on a node that is not cleaned still asks the mirror first, gets no connection, and then asks the"
     " registry. To clean such a node, run `rykte mirror remove` in a pod on it: see"
@@ -50,7 +50,7 @@ def restore(context: click.Context, mirrors: str, certs_dir: Path) -> None:
     try:
         api = KubernetesApi(api_server_url(os.environ))
         if is_installed(api, read_account_file("namespace"), mirrors):
-            _print_still_installed(mirrors)
+            click.echo(_describe_still_installed(mirrors))
         else:
             context.invoke(remove, certs_dir=certs_dir)
     except KubernetesError as error:
@@ -64,14 +64,13 @@ def restore(context: click.Context, mirrors: str, certs_dir: Path) -> None:
 @click.option("--test-pod", metavar="NAME", help="Also delete this pod, which `helm test` has left.")
 def wait(mirrors: str, cleaner: str, timeout: str, test_pod: str | None) -> None:
     """Wait until the pods of a DaemonSet are ready on all nodes; fail and name the nodes that are not."""
+    timeout_s = parse_timeout(timeout)
     try:
         api = KubernetesApi(api_server_url(os.environ))
         namespace = read_account_file("namespace")
         if test_pod:
             delete_test_pod(api, namespace, test_pod)
-        wait_until_cleaned(api, namespace, mirrors_name=mirrors, cleaner_name=cleaner, timeout_s=seconds(timeout))
-    except ValueError as error:  # from `seconds`
-        raise click.UsageError(f"--timeout {timeout!r} {error}") from error
+        wait_until_cleaned(api, namespace, mirrors_name=mirrors, cleaner_name=cleaner, timeout_s=timeout_s)
     except KubernetesError as error:
         raise click.ClickException(str(error)) from error
 
@@ -90,8 +89,8 @@ def is_installed(api: KubernetesApi, namespace: str, mirrors_name: str) -> bool:
     return daemonset is not None and "deletionTimestamp" not in daemonset["metadata"]
 
 
-def _print_still_installed(mirrors_name: str) -> None:
-    click.echo(f"nothing to clean: the DaemonSet {mirrors_name} is installed")
+def _describe_still_installed(mirrors_name: str) -> str:
+    return f"nothing to clean: the DaemonSet {mirrors_name} is installed"
 
 
 def wait_until_cleaned(
@@ -108,48 +107,27 @@ def wait_until_cleaned(
 
     Raises `click.ClickException` after `timeout_s`, with the nodes whose pods have yet to clean them.
     """
-    deadline = clock() + timeout_s
-    printed_text = ""
-    while True:
-        try:
-            if is_installed(api, namespace, mirrors_name):
-                _print_still_installed(mirrors_name)
-                return
-            progress = _read_progress(api, namespace, cleaner_name)
-        except KubernetesError as error:  # the API server may recover before the deadline
-            progress = _CleanerProgress(str(error), is_complete=False)
-
-        if progress.text != printed_text:
-            click.echo(progress.text)
-            printed_text = progress.text
-
-        if progress.is_complete:
-            return
-        if clock() >= deadline:
-            pending_nodes = _describe_pending_nodes(api, namespace, cleaner_name)
-            raise click.ClickException(f"{progress.text} after {timeout_s:g} s; {pending_nodes}. {_TIMEOUT_ADVICE}")
-        sleep(_POLL_INTERVAL_S)
+    progress = poll_until_complete(
+        lambda: _read_progress(api, namespace, mirrors_name, cleaner_name), timeout_s, clock, sleep
+    )
+    if not progress.is_complete:
+        pending_nodes = _describe_pending_nodes(api, namespace, cleaner_name)
+        raise click.ClickException(f"{progress.text} after {timeout_s:g} s; {pending_nodes}. {_TIMEOUT_ADVICE}")
 
 
-class _CleanerProgress(NamedTuple):
-    text: str  # for the Job's log
-    is_complete: bool
-
-
-def _read_progress(api: KubernetesApi, namespace: str, cleaner_name: str) -> _CleanerProgress:
+def _read_progress(api: KubernetesApi, namespace: str, mirrors_name: str, cleaner_name: str) -> Progress:
     """Read the status of the cleaner's DaemonSet. Raises `KubernetesError`."""
-    daemonset = api.get(Resource("daemonsets", cleaner_name, namespace)) or {}
-    status = daemonset.get("status", {})
+    if is_installed(api, namespace, mirrors_name):
+        return Progress(_describe_still_installed(mirrors_name), is_complete=True)
 
-    # Until Kubernetes' controller has seen a new DaemonSet, its counts are all 0, which would look like success.
-    generation = daemonset.get("metadata", {}).get("generation", 1)
-    if status.get("observedGeneration", 0) < generation:
-        return _CleanerProgress("0 of 0 nodes cleaned", is_complete=False)
+    status = current_status(api.get(Resource("daemonsets", cleaner_name, namespace)) or {})
+    if status is None:
+        return Progress("0 of 0 nodes cleaned", is_complete=False)
 
-    # From then on, 0 of 0 is a success: no node matches the nodeSelector.
+    # With a current status, 0 of 0 is a success: no node matches the nodeSelector.
     ready_pods = status.get("numberReady", 0)
     desired_pods = status.get("desiredNumberScheduled", 0)
-    return _CleanerProgress(f"{ready_pods} of {desired_pods} nodes cleaned", is_complete=ready_pods >= desired_pods)
+    return Progress(f"{ready_pods} of {desired_pods} nodes cleaned", is_complete=ready_pods >= desired_pods)
 
 
 def _describe_pending_nodes(api: KubernetesApi, namespace: str, cleaner_name: str) -> str:
@@ -162,16 +140,11 @@ def _describe_pending_nodes(api: KubernetesApi, namespace: str, cleaner_name: st
     except KubernetesError as error:
         return f"the nodes that are left are unknown: {error}"
 
-    cleaner_pods = [pod for pod in pending_pods if _belongs_to_daemonset(pod, cleaner_name)]
-    node_names = {_target_node(pod) for pod in cleaner_pods if not _has_run_init_containers(pod)}
+    cleaner_pods = [pod for pod in pending_pods if owning_daemonset(pod).get("name") == cleaner_name]
+    node_names = {target_node(pod) for pod in cleaner_pods if not _has_run_init_containers(pod)}
     if not node_names:
         return "no unfinished pod was found: see the DaemonSet's events"
     return f"not cleaned: {', '.join(sorted(node_names))}"
-
-
-def _belongs_to_daemonset(pod: Mapping[str, Any], daemonset_name: str) -> bool:
-    owners = pod["metadata"].get("ownerReferences", ())
-    return any(owner["kind"] == "DaemonSet" and owner["name"] == daemonset_name for owner in owners)
 
 
 def _has_run_init_containers(pod: Mapping[str, Any]) -> bool:
@@ -180,13 +153,3 @@ def _has_run_init_containers(pod: Mapping[str, Any]) -> bool:
     if not statuses:
         return False
     return all(status["state"].get("terminated", {}).get("exitCode") == 0 for status in statuses)
-
-
-def _target_node(pod: Mapping[str, Any]) -> str:
-    """Return the name of the node that a DaemonSet has made this pod for.
-
-    `spec.nodeName` is empty until the pod is scheduled. But a DaemonSet pins each pod to its node by an affinity.
-    """
-    affinity = pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
-    name_requirement = affinity["nodeSelectorTerms"][0]["matchFields"][0]
-    return str(name_requirement["values"][0])
