@@ -37,7 +37,7 @@ _NODE_COMMANDS = {
     "agent-config": "Write the gossip key into a configuration file for a Serf agent.",
 }
 #: Only the Helm chart runs these, so `--help` does not list them. Their modules are in `app/commands` too.
-_CHART_COMMANDS = ("init-secret", "init-sleeper", "uninstall", "untaint")
+_CHART_COMMANDS = ("init-secret", "init-sleeper", "next-image", "uninstall", "untaint")
 #: These need packages that setup.cfg installs only on Linux.
 _LINUX_ONLY_COMMANDS = ("serve", "mirror", *_CHART_COMMANDS)
 

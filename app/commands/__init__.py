@@ -19,7 +19,8 @@ agent*, a separate program that can do the mirrors' gossip for them.
 - `init-secret` creates the key if Helm could not.
 - `init-sleeper` prepares the pods that keep images on a node.
 - `untaint` lets workloads onto a new node once its mirror is ready.
-- `uninstall` takes the mirror out of the hosts.toml files of all nodes.
+- `next-image` holds an upgrade or a rollback in an air gap back until the nodes have its image.
+- `uninstall` takes the mirror out of the hosts.toml files of all nodes. It shares `waiting.py` with `next-image`.
 
 A command reports an expected failure as a `click.ClickException`, which prints the message without a traceback.
 """

@@ -11,6 +11,8 @@ Read the files in this order:
    `pool.py` reads the Node once, for `rykte mirror add`.
 3. `watch.py` follows all objects of one kind for `rykte untaint`, with the asyncio client of `async_api.py`.
 4. `taints.py` decides from these objects when a new node loses its start-up taint. It does no I/O.
+5. `daemon_sets.py` reads the documents that the chart's hooks wait for. `image_spread.py` decides from them when an
+   upgrade in an air gap may begin. Neither does I/O.
 
 **Terms.**
 

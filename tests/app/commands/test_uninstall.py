@@ -21,6 +21,7 @@ from app.cli import cli
 from app.commands.uninstall import delete_test_pod, is_installed, wait_until_cleaned
 from app.kubernetes.api import KubernetesApi, KubernetesError, Resource
 from lab.fakes.kubernetes import FakeKubernetes
+from tests.app.kubernetes.daemon_set_pods import daemon_set_pod
 
 Document = dict[str, Any]
 
@@ -36,11 +37,7 @@ def _cleaner(*, ready: int, of: int, observed_generation: int = 1) -> Document:
 
 
 def _pending_pod(node: str, *, owner: str = CLEANER_NAME) -> Document:
-    """Return a pod that a DaemonSet has made for this node. Until it is scheduled, only its affinity names the node."""
-    term = {"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]}
-    node_affinity = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}
-    metadata = {"name": "x", "ownerReferences": [{"kind": "DaemonSet", "name": owner}]}
-    return {"metadata": metadata, "spec": {"affinity": {"nodeAffinity": node_affinity}}}
+    return daemon_set_pod(node, owner)
 
 
 @dataclass
