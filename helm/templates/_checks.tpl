@@ -75,8 +75,11 @@
 {{- if contains ":" $v.containerd.hosts.certsDir -}}
   {{- fail (printf "containerd.hosts.certsDir %s must be one directory, not a list: give the first directory of containerd's config_path" $v.containerd.hosts.certsDir) -}}
 {{- end -}}
-{{- if not (or (kindIs "invalid" $v.uninstall.timeout) (regexMatch "^([0-9]+(\\.[0-9]+)?(ms|s|m|h))+$" (toString $v.uninstall.timeout))) -}}
-  {{- fail (printf "uninstall.timeout %v is not a duration: write a number and s, m or h, such as 90s or 10m" $v.uninstall.timeout) -}}
+{{- range $name := list "upgrade" "uninstall" -}}
+  {{- $timeout := (get $v $name | default dict).timeout -}}
+  {{- if not (or (kindIs "invalid" $timeout) (regexMatch "^([0-9]+(\\.[0-9]+)?(ms|s|m|h))+$" (toString $timeout))) -}}
+    {{- fail (printf "%s.timeout %v is not a duration: write a number and s, m or h, such as 90s or 10m" $name $timeout) -}}
+  {{- end -}}
 {{- end -}}
 {{- if and (kindIs "string" $v.upload.rate) (not (regexMatch "^[0-9]{1,9}(B|kB|MB|GB)?$" (toString $v.upload.rate))) -}}
   {{- fail (printf "upload.rate %s is not a number of bytes: write a whole number and kB, MB or GB, such as 25MB, or 0" $v.upload.rate) -}}

@@ -95,6 +95,7 @@ REFUSED = {
     ),
     "an unknown value": ({"ports.registri": 7950}, "'registri' not allowed"),
     "a duration without a unit": ({"uninstall.timeout": 30}, "uninstall.timeout 30 is not a duration: write a number"),
+    "a word as a duration": ({"upgrade.timeout": "soon"}, "upgrade.timeout soon is not a duration"),
     "a duration with an unknown unit": ({"uninstall.timeout": "20sec"}, "uninstall.timeout 20sec is not a duration"),
     "a rate with an unknown unit": (
         {"upload.rate": "100Mi"},
