@@ -149,7 +149,8 @@ class Cluster:
     def delete(self, name: str) -> None:
         """Switch a node off, and delete it with its pods, as an autoscaler does."""
         node = self.nodes.pop(name)
-        node.cut_power()
+        if node.is_running():
+            node.cut_power()
         self.api.delete(f"{CORE}/nodes/{name}")
         # Kubernetes would delete the pods only after a minute.
         self.kubectl("delete", "pods", "--all-namespaces", f"--field-selector=spec.nodeName={name}", "--force")
@@ -206,9 +207,8 @@ class Cluster:
         `helm` names a version in `lab/setup/programs.sh`. In the script, `ssh root@NODE` enters the node. `apt-get` and
         `pipx` do nothing: they would change this machine, which has their programs already.
         """
-        ssh_cases = [
-            f'root@{name}) {shlex.join(node.command_prefix())} "${{@:2}}" ;;' for name, node in self.nodes.items()
-        ]
+        running_nodes = [node for node in self.nodes.values() if node.is_running()]
+        ssh_cases = [f'root@{node.name}) {shlex.join(node.command_prefix())} "${{@:2}}" ;;' for node in running_nodes]
         prelude = [
             "exec 2>&1",
             f"cd {shlex.quote(str(directory))}",

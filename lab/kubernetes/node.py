@@ -74,6 +74,9 @@ class Node:
 
     # --- Power
 
+    def is_running(self) -> bool:
+        return self._unshare.is_running()
+
     def start(self) -> None:
         """Boot the node, and wait until its containerd runs. Its disk is kept, but its firewall rules are deleted."""
         self.namespace.forget_rules()
