@@ -7,7 +7,7 @@ be enough: the tests import an image on the `IMPORTER`, and expect a pod on the 
 The tests cut their shell commands out of the page by its headings, so a failure can also mean that the page is wrong.
 
 The tests share one cluster with the installed chart, and each uses image names of its own. The tests that upgrade and
-uninstall Rykte come last, since they can't be undone without a registry.
+uninstall Rykte come last, since they can't be undone without a registry. Each of them builds on the one before.
 """
 
 import json
@@ -20,12 +20,15 @@ import pytest
 from lab.built_image import BuiltImage, build_image
 from lab.docs.blocks import shell_blocks
 from lab.images import OCI_CONFIG, TestBlob, TestImage, build_archive, build_manifest
+from lab.kubernetes.api import CORE
 from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.disk import KUBEADM
 from lab.kubernetes.helm import CHART
 from lab.kubernetes.images import data_image, pause_image
 from lab.kubernetes.node import Node
+from lab.kubernetes.registry import SYSTEM_REGISTRY
 from lab.kubernetes.release import Release
+from lab.nodes.command import CommandFailed
 from lab.waiting import wait_until, wait_until_equal
 from tests.e2e.certs_dirs import CertsDirs, assert_uninstall_left_nothing
 from tests.e2e.workloads import ALWAYS_PULL, pull, running_digest, wait_for_pull_error
@@ -36,11 +39,14 @@ PAGE = "docs/how-to/air-gap.md"
 PULLER = "n1"
 #: A test lets this node's kubelet delete all unused images, so it must not be the control plane.
 IMPORTER = "n2"
+#: Joins after Rykte's upgrade, and so has never had the old version.
+LATE_NODE = "n3"
 
 #: The page's name for Rykte's own image.
 RYKTE_REPOSITORY = "site.example/rykte"
 OLD_VERSION = "1.0"
 NEW_VERSION = "2.0"
+OLD_RYKTE_IMAGE = f"{RYKTE_REPOSITORY}:{OLD_VERSION}"
 NEW_RYKTE_IMAGE = f"{RYKTE_REPOSITORY}:{NEW_VERSION}"
 
 
@@ -284,9 +290,12 @@ def test_only_the_pages_pin_protects_an_image_from_the_kubelet(
 
 # --- Rykte's own upgrade and uninstall
 #
-# A node gets the new mirror's image only through its old mirror, which the upgrade stops. So the docs first let all
-# nodes pull that image (the *pre-pull*). Without that step, a node is *locked out*: it has no mirror, and can't get
-# one.
+# A node gets the next mirror's image only through its old mirror, which an upgrade or a rollback stops. So a hook of
+# the chart first lets all nodes pull that image. Without the hook, a node is *locked out*: it has no mirror, and can't
+# get one.
+
+#: For an upgrade that must fail.
+SHORT_TIMEOUT = "--set upgrade.timeout=20s"
 
 
 def ensure_only_the_importer_has_the_new_version(cluster: Cluster, built_image: BuiltImage) -> None:
@@ -299,14 +308,70 @@ def pre_pull_and_upgrade_blocks() -> list[str]:
     return shell_blocks("docs/how-to/upgrade.md", "Upgrade", {"IMAGE": NEW_RYKTE_IMAGE, "TAG": NEW_VERSION})
 
 
-def test_an_upgrade_without_pre_pull_locks_a_node_out_until_the_rollback(
+def upgrade_command(*options: str) -> str:
+    """Return the docs' upgrade to `NEW_VERSION`, without the pre-pull that they advise with a registry."""
+    _pre_pull, upgrade = pre_pull_and_upgrade_blocks()
+    return " ".join([upgrade.strip(), *options])
+
+
+def rollback_command(revision: int) -> str:
+    (roll_back,) = shell_blocks(PAGE, "Roll back", {"REVISION": str(revision)})
+    return roll_back
+
+
+def error_of(cluster: Cluster, command: str) -> str:
+    """Run a command that must fail, and return its output."""
+    with pytest.raises(CommandFailed) as raised:
+        cluster.run_shell(command)
+    print(raised.value)
+    return str(raised.value)
+
+
+def latest_revision(cluster: Cluster) -> int:
+    return int(json.loads(cluster.helm("history", "rykte", "--namespace=rykte", "--output=json"))[-1]["revision"])
+
+
+def mirror_images(rykte: Release) -> set[str]:
+    selector = "--selector=app.kubernetes.io/component=mirror"
+    images = rykte.kubectl("get", "pods", selector, "--output=jsonpath={.items[*].spec.containers[*].image}")
+    return set(images.split())
+
+
+def daemon_set_image(rykte: Release) -> str:
+    return rykte.kubectl("get", "daemonset/rykte", "--output=jsonpath={.spec.template.spec.containers[0].image}")
+
+
+def test_an_upgrade_to_a_mistyped_tag_says_so_and_stops_no_mirror(cluster: Cluster, rykte: Release) -> None:
+    mirrors = rykte.mirror_pods()
+    (read_log,) = shell_blocks(PAGE, "If the hook fails")
+
+    error = error_of(cluster, upgrade_command("--set image.tag=2.O", SHORT_TIMEOUT))
+
+    reason = f"no node has the image {RYKTE_REPOSITORY}:2.O"
+    assert reason in error
+    assert reason in cluster.run_shell(read_log)
+    assert rykte.mirror_pods() == mirrors
+
+
+def test_an_uninstall_with_the_hooks_of_that_upgrade_stops_no_mirror(cluster: Cluster, rykte: Release) -> None:
+    """Helm takes the hooks of the latest revision. With the mistyped tag, they could restore no hosts.toml."""
+    mirrors = rykte.mirror_pods()
+    (uninstall,) = shell_blocks(PAGE, "Uninstall")
+
+    error = error_of(cluster, uninstall)
+
+    assert "rykte-is-the-image-imported" in error
+    cluster.run_shell(rollback_command(revision=1))
+    assert rykte.mirror_pods() == mirrors
+
+
+def test_an_upgrade_without_hooks_locks_a_node_out_until_the_rollback(
     cluster: Cluster, rykte: Release, built_image: BuiltImage
 ) -> None:
     ensure_only_the_importer_has_the_new_version(cluster, built_image)
-    _pre_pull, upgrade = pre_pull_and_upgrade_blocks()
     (roll_back,) = shell_blocks(PAGE, "If a node is locked out")
 
-    cluster.run_shell(upgrade)
+    cluster.run_shell(upgrade_command("--no-hooks"))
     # `kubectl rykte doctor` diagnoses the cluster. It must name the node, and advise the rollback.
     report = wait_until(
         "the doctor finds the locked-out node",
@@ -321,25 +386,107 @@ def test_an_upgrade_without_pre_pull_locks_a_node_out_until_the_rollback(
     rykte.wait_until_ready()
 
 
-def test_an_upgrade_with_pre_pull_brings_the_new_version_to_each_node(
-    cluster: Cluster, rykte: Release, built_image: BuiltImage
-) -> None:
+@pytest.fixture(scope="module")
+def upgraded_revision(cluster: Cluster, rykte: Release, built_image: BuiltImage) -> int:
+    """Helm's number for the upgrade to `NEW_VERSION`, which only one node had before."""
     ensure_only_the_importer_has_the_new_version(cluster, built_image)
-    rykte.wait_until_holder_is_known(PULLER, NEW_RYKTE_IMAGE)
-    pre_pull, upgrade = pre_pull_and_upgrade_blocks()
+    cluster.run_shell(upgrade_command())
+    rykte.wait_until_ready()
+    return latest_revision(cluster)
 
-    cluster.run_shell(pre_pull + upgrade)
+
+@pytest.mark.usefixtures("upgraded_revision")
+def test_an_upgrade_brings_the_new_version_to_each_node(rykte: Release) -> None:
+    assert mirror_images(rykte) == {NEW_RYKTE_IMAGE}
+    assert rykte.kubectl("get", "daemonsets,jobs", "--output=name").split() == ["daemonset.apps/rykte"]
+
+
+@pytest.fixture(scope="module")
+def late_node(cluster: Cluster, rykte: Release, built_image: BuiltImage, upgraded_revision: int) -> Node:
+    """A node that has joined after the upgrade, with only the images that the page demands."""
+    node = cluster.add(LATE_NODE, KUBEADM)
+
+    # The importer's kubelet has deleted unused images, so we copy those of Kubernetes from the other node.
+    source = cluster.nodes[PULLER]
+    names = [name for name in source.image_names() if name.startswith(f"{SYSTEM_REGISTRY}/") and "@" not in name]
+    source.ctr("images", "export", "/root/system.tar", *names)
+    archive = (source.root / "root/system.tar").read_bytes()
+    run_as_root(node, "ctr -n k8s.io images import system.tar", {"system.tar": archive})
+    import_rykte_version(node, built_image, NEW_VERSION)
+
+    cluster.join(LATE_NODE)
+    cluster.wait_for_node(LATE_NODE)
+    rykte.wait_until_ready()
+    return node
+
+
+def test_a_rollback_brings_the_old_version_to_a_node_that_has_joined_later(
+    cluster: Cluster, rykte: Release, upgraded_revision: int, late_node: Node
+) -> None:
+    assert OLD_RYKTE_IMAGE not in late_node.image_names()
+    app = App("after-rollback")
+    import_image(cluster.nodes[IMPORTER], app.tag, app.old_build)
+
+    cluster.run_shell(rollback_command(upgraded_revision - 1))
 
     rykte.wait_until_ready()
-    selector = "--selector=app.kubernetes.io/component=mirror"
-    images = rykte.kubectl("get", "pods", selector, "--output=jsonpath={.items[*].spec.containers[*].image}")
-    assert set(images.split()) == {NEW_RYKTE_IMAGE}
+    assert mirror_images(rykte) == {OLD_RYKTE_IMAGE}
+    wait_until_tag_resolves(rykte, LATE_NODE, app.tag, app.old_build)
+    assert run_pod_and_read_digest(cluster, LATE_NODE, app.tag) == str(app.old_build.digest)
 
 
-@pytest.mark.usefixtures("rykte")
-def test_the_uninstall_needs_no_registry_and_leaves_nothing(cluster: Cluster, original_certs_dirs: CertsDirs) -> None:
+@pytest.fixture(scope="module")
+def dead_node(cluster: Cluster, late_node: Node) -> str:
+    """The name of a node that Kubernetes knows to be down. It is the emptiest, so the scheduler would like it best."""
+    # The hook's Jobs prefer the control plane, which would hide whether they avoid the dead node.
+    cluster.kubectl("label", "nodes", "--all", "node-role.kubernetes.io/control-plane-")
+
+    late_node.cut_power()
+    wait_until(
+        f"{LATE_NODE} is tainted as unreachable",
+        lambda: cluster.api.get(f"{CORE}/nodes/{LATE_NODE}")["spec"].get("taints", []),
+        satisfies=lambda taints: any(taint["effect"] == "NoExecute" for taint in taints),
+        timeout_s=120,
+    )
+    return LATE_NODE
+
+
+def test_an_upgrade_names_a_node_that_is_down_and_stops_no_mirror(
+    cluster: Cluster, rykte: Release, dead_node: str
+) -> None:
+    mirrors = rykte.mirror_pod_names()
+
+    error = error_of(cluster, upgrade_command(SHORT_TIMEOUT))
+
+    assert f"- {dead_node}: the node is down" in error
+    assert "--no-hooks" in error
+    assert daemon_set_image(rykte) == OLD_RYKTE_IMAGE
+    assert rykte.mirror_pod_names() == mirrors
+
+
+@pytest.mark.usefixtures("dead_node")
+def test_a_rollback_does_not_wait_for_a_node_that_is_down(
+    cluster: Cluster, rykte: Release, upgraded_revision: int
+) -> None:
+    (roll_back, _wait_for_rollout) = rollback_command(upgraded_revision).splitlines()
+
+    cluster.run_shell(roll_back)
+
+    assert daemon_set_image(rykte) == NEW_RYKTE_IMAGE
+
+
+def test_the_uninstall_needs_no_registry_and_leaves_nothing_even_after_a_refused_upgrade(
+    cluster: Cluster, rykte: Release, original_certs_dirs: CertsDirs, dead_node: str
+) -> None:
+    # The rollback could not replace the dead node's mirror, so this upgrade still waits for it.
+    assert f"- {dead_node}: the node is down" in error_of(cluster, upgrade_command(SHORT_TIMEOUT))
+    assert rykte.kubectl("get", "jobs", "--output=name").split() == ["job.batch/rykte-next-image"]
+    print(rykte.kubectl("get", "daemonset/rykte"))
+    cluster.delete(dead_node)
+    rykte.wait_until_ready()
     (uninstall,) = shell_blocks(PAGE, "Uninstall")
 
     cluster.run_shell(uninstall)
 
     assert_uninstall_left_nothing(cluster, original_certs_dirs)
+    assert rykte.kubectl("get", "daemonsets,jobs,roles,rolebindings", "--output=name") == ""
