@@ -30,7 +30,7 @@ class Operation(StrEnum):
     UNINSTALL = "uninstall"
 
 
-class _Cause(Enum):
+class _ObstacleKind(Enum):
     """Why a node lacks the image. The user sees these values."""
 
     NODE_DOWN = "the node is down"
@@ -42,7 +42,7 @@ class _Cause(Enum):
 
 
 class _Obstacle(NamedTuple):
-    cause: _Cause
+    kind: _ObstacleKind
     #: What Kubernetes says about it, if anything.
     detail: str = ""
 
@@ -51,6 +51,7 @@ _ADVICE = {
     Operation.UPGRADE: (
         "Repair these nodes, or remove them with `kubectl delete node`, and upgrade again. To go on without them,"
         " repeat the command with --no-hooks: each of them can then pull nothing until you import the image on it."
+        " The rollout stands still unless updateStrategy.maxUnavailable exceeds the number of these nodes."
     ),
     Operation.ROLLBACK: (
         "Repair these nodes, and roll back again. To go on without them, repeat the command with --no-hooks: each of"
@@ -90,15 +91,15 @@ class ImageSpread:
                 f" mirror runs. The kubelet says: {self.error_if_nowhere}"
             )
 
-        nodes_by_cause: defaultdict[_Cause, list[str]] = defaultdict(list)
+        nodes_by_kind: defaultdict[_ObstacleKind, list[str]] = defaultdict(list)
         for node in sorted(self.obstacles):
-            nodes_by_cause[self.obstacles[node].cause].append(node)
+            nodes_by_kind[self.obstacles[node].kind].append(node)
 
         lines = [f"{refusal}: these nodes lack the image {self.image}."]
-        for cause, nodes in nodes_by_cause.items():
+        for kind, nodes in nodes_by_kind.items():
             detail = self.obstacles[nodes[0]].detail
             example = f" ({nodes[0]}: {detail})" if detail else ""
-            lines.append(f"- {', '.join(nodes)}: {cause.value}{example}")
+            lines.append(f"- {', '.join(nodes)}: {kind.value}{example}")
         return "\n".join([*lines, _ADVICE[self.operation]])
 
 
@@ -130,12 +131,12 @@ def assess_spread(
 
     obstacles = {}
     for node in awaited:
-        obstacle = puller_obstacles.get(node, _Obstacle(_Cause.POD_MISSING))
+        obstacle = puller_obstacles.get(node, _Obstacle(_ObstacleKind.POD_MISSING))
         if obstacle is not None:
             obstacles[node] = obstacle if is_mirror_ready[node] else _explain_by_broken_mirror(obstacle)
 
     is_nowhere = None not in puller_obstacles.values()
-    pull_errors = [obstacle.detail for obstacle in obstacles.values() if obstacle.cause is _Cause.PULL_FAILED]
+    pull_errors = [obstacle.detail for obstacle in obstacles.values() if obstacle.kind is _ObstacleKind.PULL_FAILED]
     error_if_nowhere = max(pull_errors, key=len, default="") if is_nowhere else ""  # a back-off may omit the cause
     return ImageSpread(image, operation, len(awaited), obstacles, error_if_nowhere)
 
@@ -165,22 +166,22 @@ def _find_obstacle(puller: Document) -> _Obstacle | None:
     # The scheduler finds no room on the node, or the kubelet rejects the pod, as it does under disk pressure.
     scheduled = _condition(puller, "PodScheduled")
     if scheduled.get("status") == "False":
-        return _Obstacle(_Cause.POD_REFUSED, _quote(scheduled))
+        return _Obstacle(_ObstacleKind.POD_REFUSED, _quote(scheduled))
     if status.get("phase") == "Failed":
-        return _Obstacle(_Cause.POD_REFUSED, _quote(status))
+        return _Obstacle(_ObstacleKind.POD_REFUSED, _quote(status))
 
     for container in containers:
         waiting = container["state"].get("waiting", {})
         if waiting.get("reason") in _PULL_ERRORS:
-            return _Obstacle(_Cause.PULL_FAILED, _quote(waiting))
+            return _Obstacle(_ObstacleKind.PULL_FAILED, _quote(waiting))
 
     # A running kubelet reports the containers of a new pod within seconds.
-    return _Obstacle(_Cause.POD_STARTING if containers else _Cause.NODE_DOWN)
+    return _Obstacle(_ObstacleKind.POD_STARTING if containers else _ObstacleKind.NODE_DOWN)
 
 
 def _explain_by_broken_mirror(obstacle: _Obstacle) -> _Obstacle:
     """Return the obstacle of a node whose mirror is not ready. A failed pull there says nothing about the image."""
-    return _Obstacle(_Cause.MIRROR_NOT_READY) if obstacle.cause is _Cause.PULL_FAILED else obstacle
+    return _Obstacle(_ObstacleKind.MIRROR_NOT_READY) if obstacle.kind is _ObstacleKind.PULL_FAILED else obstacle
 
 
 def _quote(state: Document) -> str:
