@@ -231,10 +231,10 @@ def test_imported_content_belongs_to_the_repository_in_the_images_name(
         assert harness.store.inventory.repositories(digest) == {("registry.test:5000", "team/app")}
 
 
-def test_a_pulled_blob_belongs_to_the_repositories_in_its_label(
+def test_the_label_of_a_pulled_blob_is_read_but_gives_it_no_repository(
     harness: ContainerdHarness, watcher: RecordingWatcher
 ) -> None:
-    """During a pull, no image refers to a blob yet. Only containerd's label says where the blob is from."""
+    """The label lacks the registry's port, so it may name somebody else's repository."""
     # The first label names the registry and two repositories. The second protects the blob from garbage collection.
     labels = {"containerd.io/distribution.source.registry.test": "team/app,team/other", "containerd.io/gc.root": "test"}
     large_content = b"labelled" * 200_000  # the labels of a small download would only come with the next listing
@@ -243,12 +243,11 @@ def test_a_pulled_blob_belongs_to_the_repositories_in_its_label(
     digest = harness.containerd.put_blob(NAMESPACE, large_content, labels)
 
     watcher.wait(lambda: digest in watcher.digests())
-    repositories = wait_until(
-        "the store knows the blob's repositories",
-        lambda: harness.store.inventory.repositories(digest),
-        timeout_s=TIMEOUT_S,
+    sources = wait_until(
+        "the store knows the blob's label", lambda: harness.store.contents[digest].sources, timeout_s=TIMEOUT_S
     )
-    assert repositories == {("registry.test", "team/app"), ("registry.test", "team/other")}
+    assert sources == {("registry.test", "team/app"), ("registry.test", "team/other")}
+    assert not harness.store.inventory.repositories(digest)
 
 
 def test_names_that_are_image_ids_are_ignored_without_a_warning(
