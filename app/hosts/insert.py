@@ -40,17 +40,22 @@ def insert_blocks(
     is_restricted: bool,
     requested_name: str,
     is_air_gap: bool = False,
+    target_text: bytes = b"",
 ) -> bytes:
     """Return the original's text with our blocks, so that it means the same as the hosts.toml `settings`.
 
     `is_restricted` says that the caller will apply `restrict_access` to the new file, as it must if that replaces a
-    link. `requested_name` goes into the `BlockNote`. Raises `MirrorError` if neither form works, or fits.
+    link. `requested_name` goes into the `BlockNote`. If the original is a link, `target_text` is the text of the file
+    that it leads to. Raises `MirrorError` if neither form works, or fits.
     """
-    text = original.content if original else b""
+    # Whoever opens a link expects its target's text, and may edit that. Inside of a block, the edit would be undone.
+    text = b""
+    if original:
+        text = target_text if original.link else original.content
     if len(text) > MAX_FILE_BYTES:
         raise MirrorError(f"it is {OversizedFile()}: shorten it, then run this again")
 
-    note = BlockNote.describe(original, is_restricted=is_restricted, requested_name=requested_name)
+    note = BlockNote.describe(original, text, is_restricted=is_restricted, requested_name=requested_name)
     comments = note.to_comment() if original else ADVICE_IN_NEW_FILE + note.to_comment()
 
     # A block must begin on a line of its own. So if the text ends in `a = 1` without a newline, we add one. If our

@@ -3,12 +3,13 @@
 We keep no backup of the operator's file, yet we change more than its text. A file with the mirror's token gets another
 mode and owner, and a link gives way to a regular file. To undo that, we note what was there:
 
-    # rykte: note: named=a.test was=0644:1000:1000 link=../shared.toml
+    # rykte: note: named=a.test was=0644:1000:1000 copy=9f86d081884c7d65 link=../shared.toml
 
 The note is input to a command that runs as root. Whoever may write the file could forge a note that names any link and
 owner, and so make us copy another file to them. So these count only in a file that nobody but us may write.
 """
 
+import hashlib
 import os
 import re
 import stat
@@ -22,6 +23,13 @@ _NOTE_LINE = re.compile(rb"(?m)^[ \t]*# rykte: note:(.*)")
 _MODE_UID_GID = re.compile(r"([0-7]{4}):([0-9]{1,10}):([0-9]{1,10})")
 #: The largest ID that a user or group can have.
 _MAX_ID = 2**32 - 2
+#: How many hex digits of a hash the note has. They only need to reveal an edit, not a forgery.
+_HASH_DIGITS = 16
+
+
+def hash_of_copy(text: bytes) -> str:
+    """Return the value by which a note recognizes the text that we have copied from a link's target."""
+    return hashlib.sha256(text).hexdigest()[:_HASH_DIGITS]
 
 
 def restrict_access(file: FileSnapshot) -> FileSnapshot:
@@ -53,19 +61,22 @@ class BlockNote:
     was_empty: bool = False
     #: The original's last line had no newline. We add one if a block follows that line.
     lacked_newline: bool = False
+    #: For a link: the hash of its target's text, which stands outside of our blocks. Earlier versions have noted none.
+    copy_hash: str = ""
 
     @classmethod
-    def describe(cls, original: FileSnapshot | None, *, is_restricted: bool, requested_name: str) -> "BlockNote":
-        """Return the note for a file that replaces `original`."""
+    def describe(
+        cls, original: FileSnapshot | None, text: bytes, *, is_restricted: bool, requested_name: str
+    ) -> "BlockNote":
+        """Return the note for a file that replaces `original`, and has `text` outside of its blocks."""
         if original is None:
             return cls(requested_name)
 
         was = _ModeAndOwner(original.mode, original.uid, original.gid) if is_restricted else None
+        lacked_newline = bool(text) and not text.endswith(b"\n")
         if original.link:
-            return cls(requested_name, was, link=original.link)
-        if not original.content:
-            return cls(requested_name, was, was_empty=True)
-        return cls(requested_name, was, lacked_newline=not original.content.endswith(b"\n"))
+            return cls(requested_name, was, original.link, lacked_newline=lacked_newline, copy_hash=hash_of_copy(text))
+        return cls(requested_name, was, was_empty=not text, lacked_newline=lacked_newline)
 
     @classmethod
     def parse(cls, blocks: bytes) -> "BlockNote":
@@ -85,6 +96,7 @@ class BlockNote:
             link=os.fsdecode(unquote_to_bytes(values["link"])) if "link" in values else None,
             was_empty="empty" in values,
             lacked_newline="no-newline" in values,
+            copy_hash=values.get("copy", ""),
         )
 
     def to_comment(self) -> bytes:
@@ -94,12 +106,14 @@ class BlockNote:
             words.append(f"named={self.requested_name}")
         if self.was:
             words.append(f"was={self.was.mode:04o}:{self.was.uid}:{self.was.gid}")
-        if self.link:
-            words.append(f"link={quote_from_bytes(os.fsencode(self.link))}")
         if self.was_empty:
             words.append("empty")
         if self.lacked_newline:
             words.append("no-newline")
+        if self.copy_hash:
+            words.append(f"copy={self.copy_hash}")
+        if self.link:
+            words.append(f"link={quote_from_bytes(os.fsencode(self.link))}")
 
         if not words:
             return b""

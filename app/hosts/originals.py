@@ -4,7 +4,7 @@ Usually, they are the registry's own hosts.toml without our blocks. Two cases ar
 
 - The registry has no directory yet. containerd reads only one directory for a registry, so the one that we create will
   *hide* the one that it has read so far, such as `_default`. We have to copy the settings from there.
-- Its hosts.toml is a link. Our file will replace the link, so we have to copy the settings of the link's target.
+- Its hosts.toml is a link. Our file will replace the link, so we have to copy the text of the link's target.
 
 In a pod, we see only those directories of the node that are mounted. If the settings may be somewhere else, we raise
 `MirrorError`, and the registry gets no mirror. That is better than to cut it off from its cache or its CA.

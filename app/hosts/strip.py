@@ -10,9 +10,9 @@ with `#rykte#`. But people and programs edit the file while our blocks are in it
 | Keys in a block, just before its first table | They stay (`_foreign_keys_in`) |
 | Anything else in a block | It goes with the block |
 | A marker is lost | We find our tables by their options (`_without_our_tables`) |
-| Text is added to a file that has replaced a link | The same, and the link does not come back |
+| Text outside of the blocks of a file that has replaced a link | It stays in this file, in place of the link |
 
-The last two cases can lose a table that the operator has appended; `_without_our_tables` says when.
+A lost marker can take with it a table that the operator has appended; `_without_our_tables` says when.
 """
 
 import re
@@ -31,7 +31,7 @@ from app.hosts.blocks import (
     split_sections,
 )
 from app.hosts.mirrors import has_token
-from app.hosts.note import BlockNote, restrict_access
+from app.hosts.note import BlockNote, hash_of_copy, restrict_access
 from app.hosts.schema import WRITTEN_BY_RYKTE, settings_of
 
 _ANY_COMMENT = re.compile(rb"(?m)^[ \t]*#.*\n?")
@@ -47,14 +47,16 @@ def strip_blocks(current: FileSnapshot) -> FileSnapshot | None:
     if note.link is None:
         return _restored_file(current, note, text=text_outside_blocks)
 
-    # Our file has replaced a link. That comes back if we trust the note, and nobody has added text to the file.
+    # Our file has replaced a link. That comes back if we trust the note, and nobody has edited the text that we have
+    # copied from its target. We never write an edit to the target, since it may be meant for this registry alone.
     trusted_link = note.apply_if_trusted(current)
-    if trusted_link and not text_outside_blocks:
+    is_unedited = hash_of_copy(text_outside_blocks) == (note.copy_hash or hash_of_copy(b""))
+    if trusted_link and is_unedited:
         return trusted_link
 
-    # Otherwise a file must do the link's job. Our block has the settings of the link's target, so it can't go whole.
-    # If it has none of them, as with `--no-upstream`, this leaves neither a file nor the link.
-    return _restored_file(current, note, text=_without_our_tables(current.content))
+    # Otherwise a file must do the link's job. One of an earlier version has the target's settings inside of its block.
+    text = text_outside_blocks if note.copy_hash else _without_our_tables(current.content)
+    return _restored_file(current, note, text=text)
 
 
 def _restored_file(current: FileSnapshot, note: BlockNote, *, text: bytes) -> FileSnapshot | None:

@@ -211,7 +211,23 @@ def _our_file_in_place_of_a_link() -> FileSnapshot:
     """Return our file for a hosts.toml that was a link to a file with the text `ORIGINAL`."""
     link = replace(_file_of(b""), link=LINK_TARGET)
     settings = hosts_toml(REGISTRY, MIRRORS, OriginalSettings("path", ORIGINAL))
-    return _file_of(insert_blocks(settings, link, is_restricted=True, requested_name=""), RESTRICTED_MODE)
+    content = insert_blocks(settings, link, is_restricted=True, requested_name="", target_text=ORIGINAL)
+    return _file_of(content, RESTRICTED_MODE)
+
+
+def test_a_file_of_an_earlier_version_has_the_settings_of_a_links_target_in_its_block() -> None:
+    cache = b'[host."https://cache.test"]\n'
+    appended = b'[host."https://new.test"]\n'
+    note = b"# rykte: note: was=0644:0:0 link=../shared.toml\n"
+    mirror = b'[host."http://127.0.0.1:7950"]\nwritten_by_rykte = true\n'
+    content = BEGIN_MARKER.encode() + note + mirror + cache + b"# END rykte\n"
+
+    unedited = strip_blocks(_file_of(content, RESTRICTED_MODE))
+    edited = strip_blocks(_file_of(content + appended, RESTRICTED_MODE))
+
+    assert unedited is not None
+    assert unedited.link == "../shared.toml"
+    assert edited == _file_of(cache + appended, RESTRICTED_MODE)
 
 
 def test_a_link_comes_back_from_the_note() -> None:
