@@ -26,11 +26,13 @@ The mirror then learns of an outage only from a pull that has failed, so a pod s
 containerd 1.x, or a registry without TLS, it starts only if the registry drops all packets, or has hung for this tag.
 If `watch-hosts` can't read containerd's configuration, it does not learn of the chunks, and writes the copy anyway.
 
-The copy names one registry. So if an operator copies or links that directory to another registry's name while no watch
-runs, containerd sends the other registry's pulls to the first one. `rykte mirror remove` must come before that.
+The copy must name one registry, since containerd fills in the pull's registry only for the server. So if an operator
+copies or links that directory to another registry's name, containerd sends the other registry's pulls to the first one
+until the next `rykte mirror add` or `remove`. A watch runs `add` within about 10 s.
 """
 
 from collections.abc import Mapping
+from itertools import pairwise
 from typing import Any
 
 from app.hosts.schema import (
@@ -94,6 +96,17 @@ def with_single_entry(hosts: Hosts) -> Hosts:
     if not _can_bridge_outages(mirror_url, mirror_options):
         return hosts
     return {Entry.SINGLE.url(mirror_url): mirror_options, **dict(other_hosts)}
+
+
+def find_copy_of_implied_server(settings: Mapping[str, Any]) -> str | None:
+    """Return the URL by which we have named the registry in a file without `server`, or None if we have not."""
+    if settings.get("server"):
+        return None
+    hosts: Hosts = settings.get("host", {})
+    for (url, options), (next_url, _) in pairwise(hosts.items()):
+        if WRITTEN_BY_RYKTE in options and Entry.of_url(next_url).entry is Entry.LAST:
+            return url
+    return None
 
 
 def _can_bridge_outages(mirror_url: str, options: HostOptions) -> bool:

@@ -49,7 +49,7 @@ class OriginalsFinder:
 
     def find(self, directory: RegistryDirectory, registry: Registry) -> FoundSettings:
         """Return the settings that our file in this directory must keep. Raises `MirrorError` if we can't see them."""
-        is_shared = self._is_shared(directory)
+        is_shared = self.is_shared(directory)
 
         source_dir: Path | None = directory.path
         if directory.is_only_ours:
@@ -117,7 +117,7 @@ class OriginalsFinder:
             " replace the link by a copy"
         )
 
-    def _is_shared(self, directory: RegistryDirectory) -> bool:
+    def is_shared(self, directory: RegistryDirectory) -> bool:
         """Return whether links lead other registries to this directory's hosts.toml."""
         own_file = Path(os.path.realpath(directory.path)) / HOSTS_FILE
         others_targets = {os.path.realpath(link.target) for link in self._links if link.directory != directory.path}
