@@ -13,8 +13,9 @@ manifest in containerd. There they survive a restart of the mirror, and are dele
 The time of a confirmation comes from the first of three places that has one: our memory, the store, or a guess from the
 manifest's download. The guess is for images that were pulled before the mirror was installed, or while it was away.
 
-An import whose archive has no name annotation looks like a pull. So it counts as a confirmation if it comes within
-seconds of a pull of the same tag, and the node had that image before (`pull_began_at` in `app/pulls/leases.py`).
+containerd does not say who has set a tag, so `pull_began_at` in `app/pulls/leases.py` infers it from labels and leases.
+One case still looks like a pull: `ctr images tag` moves a tag to an image that the node has once pulled, and a pull of
+that tag fails within the same interval between two polls of the leases. An ended lease can't be read any more.
 """
 
 from collections.abc import Callable

@@ -190,11 +190,19 @@ class ResolvingNode:
         """containerd locks a blob while one pull downloads it. Other pulls then wait, and don't request it."""
         self.store.locked = {image.digest}
 
-    def store_pulled_image(self, image: TestImage) -> None:
+    def store_pulled_image(self, image: TestImage, *, by_oldest_pull: bool = False) -> None:
+        """Let the latest pull store the image. It first leases and labels the manifest, even if the node has that."""
+        if leases := list(self.store.pulls.values()):
+            _created_at, digests = leases[0 if by_oldest_pull else -1]
+            digests.add(image.digest)
+
+        if manifest := self.store.contents.get(image.digest):
+            labelled = replace(manifest, sources=frozenset({(TAG.registry, TAG.repository)}))
+            self.store.inventory.put_blob(image.digest, labelled)
         self._store_tag(image, is_imported=False)
 
     def import_image(self, image: TestImage, *, has_import_annotation: bool = False) -> None:
-        """Import the image under `TAG`. That looks just like the end of a pull, unless an annotation marks it."""
+        """Import the image under `TAG`. Its record looks like that of a pull, unless an annotation marks it."""
         self._store_tag(image, is_imported=has_import_annotation)
 
     def store_record(self, name: Key, record: Image) -> None:

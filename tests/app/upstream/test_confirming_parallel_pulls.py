@@ -45,7 +45,7 @@ def test_the_download_of_another_tag_does_not_prevent_the_confirmation(node: Res
     node.request_manifest(NEW_IMAGE)  # for `OTHER_TAG`; the pull of `TAG` needs no download
     node.let_all_pulls_run(for_s=1)
 
-    node.store_pulled_image(OLD_IMAGE)
+    node.store_pulled_image(OLD_IMAGE, by_oldest_pull=True)
 
     assert node.confirmation_age_s() == 1
 
@@ -108,11 +108,11 @@ def test_later_attempts_do_not_make_the_image_of_a_slow_pull_look_recent(
     _request_many_other_tags(node)
     node.pass_time(90)
 
-    # A second attempt begins. The image that is stored a second later may be the result of either.
+    # A second attempt begins. The image that is stored a second later may be the result of either, for the mirror.
     node.begin_pull()
     node.request_manifest(OLD_IMAGE)
     node.let_all_pulls_run(for_s=1)
-    node.store_pulled_image(OLD_IMAGE)
+    node.store_pulled_image(OLD_IMAGE, by_oldest_pull=True)
     assert node.confirmation_age_s() == 10 + 90 + 1
 
     # When the slow pull is over, the next attempt confirms the tag anew.

@@ -16,11 +16,13 @@ the test calls `pass_time`, unless it `keeps_running`.
 
 import pytest
 
+from app.content.values import Image
 from app.upstream.result import CheckResult
 from lab.images import TestImage
 from tests.app.upstream.check_results import GOT_401, GOT_404, GOT_DIGEST
 from tests.app.upstream.resolving_node import (
     HOLDERS_CONFIRMATION_AGE_S,
+    NAME,
     NEW_IMAGE,
     OLD_IMAGE,
     TAG,
@@ -92,6 +94,45 @@ def test_an_annotated_import_is_not_mistaken_for_the_end_of_a_running_pull(node:
     node.import_image(OLD_IMAGE, has_import_annotation=True)
 
     assert node.confirmation_age_s() is NEVER_CONFIRMED
+
+
+def test_an_import_is_not_mistaken_for_a_pull_that_has_just_failed(node: ResolvingNode) -> None:
+    """No poll has yet seen that the lease is gone, but a pull would have labelled the manifest."""
+    node.begin_pull()
+    node.let_all_pulls_run(for_s=0.1)
+    node.end_all_pulls()
+
+    node.import_image(OLD_IMAGE)
+
+    assert node.confirmation_age_s() is NEVER_CONFIRMED
+
+
+def test_the_lease_of_an_import_is_not_mistaken_for_that_of_a_pull(node: ResolvingNode) -> None:
+    node.create_lease(OLD_IMAGE, keeps_running=True)  # the import has begun just before the pull
+    node.begin_pull(keeps_running=True)
+    node.pass_time(20)
+
+    node.import_image(OLD_IMAGE)
+
+    assert node.confirmation_age_s() is NEVER_CONFIRMED
+
+
+@pytest.mark.parametrize("is_reported_late", [False, True], ids=["reported at once", "reported after the pull's end"])
+def test_a_rollback_by_hand_is_not_mistaken_for_a_pull_that_hangs(node: ResolvingNode, is_reported_late: bool) -> None:
+    """The node has once pulled the image, so its manifest has a label. But the hanging pull's lease stays empty."""
+    node.begin_pull()
+    node.store_pulled_image(OLD_IMAGE)
+    node.pass_time(100)
+    node.begin_pull(keeps_running=True)
+    node.pass_time(1)
+
+    record = Image(NAME, OLD_IMAGE.target, updated_at=node.clock.now)
+    if is_reported_late:
+        node.pass_time(1)
+        node.end_all_pulls()
+    node.store_record(TAG, record)
+
+    assert node.rule.confirmations.age_s(TAG, record) == (102 if is_reported_late else 101)
 
 
 # -- outages: the cluster takes the digest from a node that has the image (a holder), not from the registry --
