@@ -49,7 +49,7 @@ class OriginalsFinder:
 
     def find(self, directory: RegistryDirectory, registry: Registry) -> FoundSettings:
         """Return the settings that our file in this directory must keep. Raises `MirrorError` if we can't see them."""
-        is_shared = self.is_shared(directory)
+        is_shared = self._is_shared(directory)
 
         source_dir: Path | None = directory.path
         if directory.is_only_ours:
@@ -117,7 +117,13 @@ class OriginalsFinder:
             " replace the link by a copy"
         )
 
-    def is_shared(self, directory: RegistryDirectory) -> bool:
+    def names_linked_to(self, directory: RegistryDirectory) -> list[str]:
+        """Return the directories from which a link leads containerd to this one's hosts.toml right now."""
+        own_file = os.path.realpath(directory.hosts_file)
+        linked = (link.directory for link in self._links)
+        return [other.name for other in linked if os.path.realpath(other / HOSTS_FILE) == own_file]
+
+    def _is_shared(self, directory: RegistryDirectory) -> bool:
         """Return whether links lead other registries to this directory's hosts.toml."""
         own_file = Path(os.path.realpath(directory.path)) / HOSTS_FILE
         others_targets = {os.path.realpath(link.target) for link in self._links if link.directory != directory.path}
