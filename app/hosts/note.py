@@ -3,7 +3,8 @@
 We keep no backup of the operator's file, yet we change more than its text. A file with the mirror's token gets another
 mode and owner, and a link gives way to a regular file. To undo that, we note what was there:
 
-    # rykte: note: named=a.test was=0644:1000:1000 copy=9f86d081884c7d65 link=../shared.toml
+    # rykte: note: named=a.test was=0644:1000:1000
+    # rykte: note: named=b.test copied-was=0644:0:0 copy=9f86d081884c7d65 copied-link=../shared.toml
 
 The note is input to a command that runs as root. Whoever may write the file could forge a note that names any link and
 owner, and so make us copy another file to them. So these count only in a file that nobody but us may write.
@@ -25,6 +26,10 @@ _MODE_UID_GID = re.compile(r"([0-7]{4}):([0-9]{1,10}):([0-9]{1,10})")
 _MAX_ID = 2**32 - 2
 #: How many hex digits of a hash the note has. They only need to reveal an edit, not a forgery.
 _HASH_DIGITS = 16
+#: Precedes `was` and `link` in a file that has the text of the link's target. After a rollback, a release that makes no
+#: such copies then takes it for a regular file, and restores the text. If it saw the link, it would leave the lines
+#: that we have commented out turned off.
+_COPIED_PREFIX = "copied-"
 
 
 def hash_of_copy(text: bytes) -> str:
@@ -88,7 +93,7 @@ class BlockNote:
         values = {}
         for word in line[1].decode(errors="replace").split():
             name, _, value = word.partition("=")
-            values[name] = value
+            values[name.removeprefix(_COPIED_PREFIX)] = value
 
         return cls(
             requested_name=values.get("named", ""),
@@ -101,11 +106,12 @@ class BlockNote:
 
     def to_comment(self) -> bytes:
         """Return the note's line, or nothing if there is nothing to note. `watch.py` relies on `link` being last."""
+        prefix = _COPIED_PREFIX if self.copy_hash else ""
         words = []
         if self.requested_name:
             words.append(f"named={self.requested_name}")
         if self.was:
-            words.append(f"was={self.was.mode:04o}:{self.was.uid}:{self.was.gid}")
+            words.append(f"{prefix}was={self.was.mode:04o}:{self.was.uid}:{self.was.gid}")
         if self.was_empty:
             words.append("empty")
         if self.lacked_newline:
@@ -113,7 +119,7 @@ class BlockNote:
         if self.copy_hash:
             words.append(f"copy={self.copy_hash}")
         if self.link:
-            words.append(f"link={quote_from_bytes(os.fsencode(self.link))}")
+            words.append(f"{prefix}link={quote_from_bytes(os.fsencode(self.link))}")
 
         if not words:
             return b""

@@ -230,6 +230,15 @@ def test_a_file_of_an_earlier_version_has_the_settings_of_a_links_target_in_its_
     assert edited == _file_of(cache + appended, RESTRICTED_MODE)
 
 
+def test_a_release_that_copies_no_target_finds_neither_a_link_nor_its_mode_in_the_note() -> None:
+    """After a rollback, it would otherwise leave the copied lines commented out, or give the file the link's mode."""
+    content = _our_file_in_place_of_a_link().content
+
+    words = {word.partition(b"=")[0] for word in content.split()}
+
+    assert words.isdisjoint({b"link", b"was"})
+
+
 def test_a_link_comes_back_from_the_note() -> None:
     stripped = strip_blocks(_our_file_in_place_of_a_link())
 
