@@ -69,8 +69,8 @@ The judge takes these facts from the simulation's own record, and never from the
 3 s for a broadcast, and 25 s until a mirror knows what it has missed. A pod may get an image without access only if
 `--immutable-tags` or `--shared-registry` opens the name, or if its manifest lists layers that its host has already.
 
-One kind of failure is known, as in seed 422295867. The judge allows one failed attempt for a holder that sends wrong
-bytes. But if it does so for all layers, they can also arrive in a shared download, and fail another attempt.
+The judge allows one failed attempt for a holder that sends wrong bytes. Another can fail in two rare cases: if these
+bytes arrive through a parent that copies them, or if that holder is the last source left for the rest of a layer.
 
 **Commands**, each after `.venv/bin/python -m`:
 
