@@ -22,6 +22,7 @@ Read the files in this order:
   - `manifests.py`: which parts a pull has
   - `counter.py`: how many bytes have come from where
   - `ends.py`: when a pull is over, and whether it has succeeded
+  - `refusals.py`: whether a pull has failed after the cluster has refused its name
   - `names.py`: which image name a pull has
 - `resolve.py` and `leases.py`: how steps 1 and 2 are matched, and what the leases then show
 - `monitor.py`: the background tasks that drive `Pulls`

@@ -76,15 +76,16 @@ def count_downloaders(results: Sequence[PullResult]) -> int:
     "seed",
     [
         *range(24),  # in seed 12, replicas of a moved tag wait for a download slot, with `--stale-tags`
+        25,  # in an air gap, the second entry resolves a tag that the first has refused
         26,  # the holders crawl
         37,  # many pulls wait, with a login
         38,  # the same
         54,  # the holders crawl, and most hosts have a broken pod
         374,  # a holder sends several wrong layers
-        770676068,  # slow disks, and each node wants other layers first
         126006,  # the same, and it could send stripes in the second attempt
         422295867,  # the same, in a shared download
         225748931,  # the registry returns just after the cluster has refused a pull
+        770676068,  # slow disks, and each node wants other layers first
         513177259,  # the retries of two images begin with a blob that both have
         600001410,  # the root's disk is slow
         622310804,  # a lone node joins two that are leaving, and one has old news of the other

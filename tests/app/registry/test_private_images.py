@@ -231,6 +231,8 @@ def test_in_an_outage_a_pod_without_a_grant_gets_nothing_at_any_entry(
     assert pull.resolve(reference, Entry.PLAIN).status_code == HEAD_DECLINED
     assert pull.resolve(reference, Entry.LAST).status_code == HEAD_DECLINED
 
+    port.store.pulls.clear()  # containerd gives up, and ends its leases
+    port.tag_rule.pulls.poll_leases()
     (refused,) = port.tag_rule.pulls.finished
     assert "no node has confirmed a grant" in refused.problem
 
