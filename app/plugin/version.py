@@ -7,6 +7,7 @@ import click
 from app import __version__
 from app.admin.documents import NodeList
 from app.plugin.api import ApiClient, ApiError
+from app.plugin.kubectl import KubectlError
 from app.plugin.options import api_options, json_option
 from app.plugin.outcome import ExitCode, print_and_exit
 from app.plugin.terminal import Fields
@@ -32,8 +33,9 @@ def version(api: ApiClient, as_json: bool, client: bool) -> None:
 def _count_nodes_by_version(api: ApiClient) -> Counter[str]:
     try:
         node_list = api.collect("/api/v1/nodes", NodeList, cluster=True)
-    except ApiError as error:
+        deleted_names = {node.node for node in api.find_deleted_nodes(node_list)}
+    except (ApiError, KubectlError) as error:
         # This is only a warning, because the user should see the command's own version in any case.
         click.echo(f"warning: the versions of the mirrors are unknown: {error.message}", err=True)
         return Counter()
-    return Counter(node.version or "unknown" for node in node_list.nodes)
+    return Counter(node.version or "unknown" for node in node_list.nodes if node.node not in deleted_names)

@@ -74,7 +74,7 @@ def pulls(api: ApiClient, as_json: bool, cluster: bool, watch: bool, rollout: bo
         max_finished = _MAX_FINISHED_ON_TERMINAL if terminal.is_interactive else None
         view = PullsView(request.cluster, max_finished, is_search=request.images is not None)
         if watch:
-            _watch_pulls(request, view, terminal, as_json=as_json)
+            _watch_pulls(partial(_ask, api, request), view, terminal, as_json=as_json)
         else:
             document = _ask_once(api, request, subject)
             print_and_exit(document, view.blocks(document), _exit_code(document), as_json=as_json)
@@ -105,13 +105,17 @@ def _choose_request_without_subject(api: ApiClient, *, cluster: bool) -> _PullsR
     return _PullsRequest(partial(api.collect, "/api/v1/pulls", PullList, cluster=cluster), cluster)
 
 
+def _ask(api: ApiClient, request: _PullsRequest) -> PullsDocument:
+    document = request.send()
+    return document if isinstance(document, PullInfo) else api.without_deleted_nodes(document)
+
+
 def _ask_once(api: ApiClient, request: _PullsRequest, subject: str | None) -> PullsDocument:
     """Send the request, and explain a search without a result. A watch does not, since it may begin before a pull."""
-    document = request.send()
-    if isinstance(document, PullInfo):
-        return document
+    found = _ask(api, request)
+    if isinstance(found, PullInfo):
+        return found
 
-    found = api.without_deleted_nodes(document)
     if not subject or request.images is None or not is_known_to_be_empty(found):
         return found
 
@@ -124,15 +128,15 @@ def _ask_once(api: ApiClient, request: _PullsRequest, subject: str | None) -> Pu
     return found
 
 
-def _watch_pulls(request: _PullsRequest, view: PullsView, terminal: Terminal, *, as_json: bool) -> None:
+def _watch_pulls(ask: Callable[[], PullsDocument], view: PullsView, terminal: Terminal, *, as_json: bool) -> None:
     # Ctrl-C is the usual end of a watch, so it gives the exit code 0.
     with suppress(KeyboardInterrupt):
         if as_json:
-            last_document = watch_as_json(request.send)
+            last_document = watch_as_json(ask)
         elif terminal.is_interactive:
-            last_document = watch_on_terminal(request.send, view, terminal)
+            last_document = watch_on_terminal(ask, view, terminal)
         else:
-            last_document = watch_in_pipe(request.send, view, terminal)
+            last_document = watch_in_pipe(ask, view, terminal)
         raise click.exceptions.Exit(_exit_code(last_document).value)
 
 

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from app.admin.documents import PullInfo
 from app.plugin.api import ApiError
+from app.plugin.kubectl import KubectlError
 from app.plugin.outcome import json_text
 from app.plugin.pulls.list_view import PullsDocument, PullsView
 from app.plugin.terminal import BLANK, Block, Paragraph, Terminal
@@ -90,5 +91,5 @@ def _poll_updates(send_request: _SendRequest) -> Iterator[_WatchUpdate]:
         time.sleep(_WATCH_INTERVAL_S)
         try:
             update = _WatchUpdate(send_request())
-        except ApiError as error:
+        except (ApiError, KubectlError) as error:
             update = _WatchUpdate(update.document, problem=f"Out of date, trying again: {error.message}")

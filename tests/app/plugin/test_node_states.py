@@ -79,6 +79,55 @@ def test_a_list_lacks_the_report_of_a_silent_node_only_until_that_is_deleted(
     assert both_are_deleted.exit_code == ExitCode.OK
 
 
+def _watch_three_times(monkeypatch: pytest.MonkeyPatch, *arguments: str) -> list[dict[str, Any]]:
+    """Return the documents of `pulls --watch`, which gets a Ctrl-C in its third pause of 0.5 s."""
+    real_sleep = time.sleep
+    pauses = []
+
+    def sleep(seconds: float) -> None:
+        if seconds != 0.5:  # a wait for kubectl
+            real_sleep(seconds)
+            return
+        pauses.append(seconds)
+        if len(pauses) == 3:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(time, "sleep", sleep)
+    result = run_plugin("pulls", *arguments, "--watch", "--json")
+    return [json.loads(line) for line in result.stdout.splitlines()]
+
+
+@pytest.mark.parametrize("arguments", [[], ["shop/web"]], ids=["all pulls", "a search"])
+def test_a_watch_does_not_miss_the_report_of_a_deleted_node(
+    kubectl: FakeKubectl, fleet: FakeFleet, monkeypatch: pytest.MonkeyPatch, arguments: list[str]
+) -> None:
+    fleet.mirrors[1].fault = fleet.mirrors[2].fault = "refuses"
+    kubectl.set_nodes(node_object(0), node_object(1))
+
+    documents = _watch_three_times(monkeypatch, *arguments)
+
+    assert [document["unknown_nodes"] for document in documents] == [1, 1, 1]
+
+
+def test_a_watch_does_not_list_the_kubernetes_nodes_for_each_update(
+    kubectl: FakeKubectl, fleet: FakeFleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fleet.mirrors[2].fault = "refuses"
+
+    _watch_three_times(monkeypatch)
+
+    assert len(kubectl.calls("get nodes")) == 1
+
+
+def test_the_versions_count_a_silent_node_only_until_that_is_deleted(kubectl: FakeKubectl, fleet: FakeFleet) -> None:
+    fleet.mirrors[1].fault = fleet.mirrors[2].fault = "refuses"
+    kubectl.set_nodes(node_object(0), node_object(1))
+
+    result = run_plugin("version", "--json")
+
+    assert sum(json.loads(result.stdout)["mirrors"].values()) == 2
+
+
 @for_status_and_doctor
 @pytest.mark.parametrize(("age_s", "code"), [(NEW_S, ExitCode.OK), (OVERDUE_S, ExitCode.FAULT)], ids=["new", "overdue"])
 def test_a_silent_mirror_is_no_fault_while_its_pod_is_starting(
