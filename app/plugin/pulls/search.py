@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from app.admin.analysis.rollouts import start_of
 from app.admin.documents import Explanation, ImageInfo, ImageList, NodeList, PullInfo, PullList
 from app.admin.units import format_span
-from app.oci.key import Digest, InvalidName, parse_typed_name
+from app.oci.key import Digest, InvalidName, Key, parse_typed_name
 from app.plugin.api import ApiClient, ApiError
 from app.plugin.pulls.workload_pod import inspect_pods, take_workload_namespace
 from app.plugin.terminal import printable
@@ -149,19 +149,27 @@ def _matches_typed_name(typed_name: str, full_name: str, digest: str | None) -> 
     """Return whether what the user has typed means the image with this full name and digest.
 
     The user may leave out the tag, the registry and the first folders. So `web`, `shop/web` and `web:1.9` all match
-    `registry.example/shop/web:1.9`, but `eb` and `shop/web:1` don't.
+    `registry.example/shop/web:1.9`, but `eb` and `shop/web:1` don't. A bare digest matches in any repository.
     """
     typed = parse_typed_name(typed_name)
 
-    # A digest identifies the image under any name.
+    # A digest identifies the image under any tag.
     if isinstance(typed.reference, Digest):
         _, _, digest_in_name = full_name.partition("@")
-        return str(typed.reference) in (digest, digest_in_name)
+        if str(typed.reference) not in (digest, digest_in_name):
+            return False
+
+        name_before_digest, at_sign, _ = typed_name.partition("@")
+        return not at_sign or _is_in_repository(full_name, typed, _TAG_OR_DIGEST_SUFFIX.sub("", name_before_digest))
 
     # The parser fills in `latest`, so we look at the text for a tag. A colon before a slash belongs to a port.
     has_tag = ":" in typed_name.rpartition("/")[2]
     if has_tag:
         return full_name == typed.image_name or full_name.endswith(f"/{typed_name}")
+    return _is_in_repository(full_name, typed, typed_name)
 
+
+def _is_in_repository(full_name: str, typed: Key, typed_repository: str) -> bool:
+    """Return whether the name is in the repository that the user has typed, as that is parsed or by its end."""
     repository = _TAG_OR_DIGEST_SUFFIX.sub("", full_name)
-    return repository == f"{typed.registry}/{typed.repository}" or repository.endswith(f"/{typed_name}")
+    return repository == f"{typed.registry}/{typed.repository}" or repository.endswith(f"/{typed_repository}")

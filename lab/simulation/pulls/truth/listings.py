@@ -117,10 +117,9 @@ def _miscounted_successes(listing: Listing, attempts: Sequence[Attempt], name: s
     successes = _successes(attempts, name)
     downloads = [success for success in successes if success.is_needed]
     min_entries = _count_overlapping_as_one(downloads)
-    # A digest also finds the pulls of its image by tag, and those from other repositories.
-    _, _, digest = name.partition("@")
+    # A digest also finds the pulls of its image by tag.
     all_successes = [attempt for attempt in attempts if attempt.ending is Ending.DONE]
-    max_entries = sum(name in _acceptable_names(success) or digest in success.manifests for success in all_successes)
+    max_entries = sum(name in _acceptable_names(success) for success in all_successes)
 
     listed = _count_entries(listing, name, state="done")
     if not min_entries <= listed <= max_entries:

@@ -180,6 +180,13 @@ def test_a_name_must_match_whole_components(api: str, name: str) -> None:
     assert f"no recent pull of {name} " in run(api, "pulls", name).stderr
 
 
+@pytest.mark.parametrize("repository", ["shop/blog", "eb", "other.example/shop/web", "other.example:5000/shop/web:1.9"])
+def test_a_name_with_a_digest_finds_no_pull_of_another_repository(api: str, fleet: FakeFleet, repository: str) -> None:
+    name = f"{repository}@{fleet.mirrors[0].state.finished[0].digest}"
+
+    assert f"no recent pull of {name} " in run(api, "pulls", name).stderr
+
+
 def test_the_name_of_a_pod_needs_kubectl(api: str) -> None:
     assert "needs a kubeconfig" in run(api, "pulls", "pod/web").stderr
 
