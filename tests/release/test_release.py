@@ -359,7 +359,7 @@ def test_in_an_air_gap_the_pods_name_the_imported_image_without_the_releases_dig
 
     manifests = cluster.run_shell(write_values + helm_template, directory=tmp_path)
 
-    assert set(re.findall(r'image: "(.*)"', manifests)) == {f"site.example/rykte:{__version__}"}
+    assert set(re.findall(r' image: "(.*)"', manifests)) == {f"site.example/rykte:{__version__}"}
 
 
 # --- Install and upgrade
