@@ -396,7 +396,9 @@ def test_in_an_outage_a_tag_is_refused_if_its_new_image_is_gone(shared_lab: Lab,
         with pytest.raises(PullFailed, match=error):
             puller.pull(moved)
         assert "the tag has moved" in puller.rykte.api(f"explain?image={REGISTRY}/{moved}")["summary"]
-        ((state, problem),) = finished_pulls(puller, f"{REGISTRY}/{moved}")
+        ((state, problem),) = wait_until(
+            "the mirror lists the pull", lambda: finished_pulls(puller, f"{REGISTRY}/{moved}"), timeout_s=30
+        )
         assert state == "failed"
         assert "the tag has moved" in problem
         assert "--stale-tags" in problem
