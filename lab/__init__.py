@@ -20,6 +20,7 @@ What they need:
   images.py     builds small images in memory; `built_image.py` builds Rykte's own image
   constants.py  changes a constant of the product, and fails if that was renamed
   process_stat.py  reads the CPU times of a process
+  tls_options.py  lets a server of a test stop during a TLS handshake
   waiting.py    waits until something has happened, and says what it saw if that never does
   browser.py    drives Chromium
   docs/         builds the docs site, generates the reference pages, and reads the pages' commands for the tests

@@ -14,6 +14,7 @@ from gevent.pywsgi import WSGIServer
 from lab.images import TestImage
 from lab.kubernetes.registry import SYSTEM_REGISTRY, SystemRegistry
 from lab.nodes.upstream import LOGIN
+from lab.tls_options import tls_options
 
 _PORT = 8443
 PRIVATE_REGISTRY = f"{SYSTEM_REGISTRY}:{_PORT}"
@@ -35,7 +36,7 @@ class PrivateRegistry:
         with system.namespace.entered():
             listener = socket.create_server((system.namespace.address, _PORT))
 
-        server = WSGIServer(listener, self._respond, spawn=Pool(), log=None, ssl_context=context)
+        server = WSGIServer(listener, self._respond, spawn=Pool(), log=None, **tls_options(context))
         server.start()
         try:
             yield

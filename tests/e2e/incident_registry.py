@@ -4,7 +4,6 @@ import json
 import socket
 import ssl
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from http.client import responses
 from pathlib import Path
@@ -19,6 +18,7 @@ from lab.kubernetes.images import pause_image
 from lab.nodes.command import run
 from lab.nodes.network import Namespace
 from lab.nodes.upstream import LOGIN
+from lab.tls_options import tls_options
 from tests.integration.scripted import GUEST, HANG, MEMBER, basic
 
 LOOPBACK_HOSTS = ("localhost", "127.0.0.1")
@@ -74,14 +74,6 @@ class _Response:
     body: bytes = b""
 
 
-class _QuietTlsServer(WSGIServer):
-    """Prints no traceback when containerd refuses the certificate."""
-
-    def wrap_socket_and_handle(self, client_socket: Any, address: Any) -> None:
-        with client_socket, suppress(OSError):
-            super().wrap_socket_and_handle(client_socket, address)
-
-
 class IncidentRegistry:
     """Each repository has the tag `1`. At `begin_incident`, the tags move to new images, and the registry fails."""
 
@@ -116,8 +108,8 @@ class IncidentRegistry:
             listener = socket.create_server(("0.0.0.0", self._port))
 
         environ = {"SERVER_NAME": self.host}  # or the server would look up its name
-        server = _QuietTlsServer(
-            listener, self._handle_request, spawn=Pool(), log=None, environ=environ, ssl_context=self._tls_context
+        server = WSGIServer(
+            listener, self._handle_request, spawn=Pool(), log=None, environ=environ, **tls_options(self._tls_context)
         )
         server.start()
         self._servers.append(server)

@@ -30,6 +30,7 @@ from lab.kubernetes.node import Node
 from lab.kubernetes.registry import SYSTEM_REGISTRY
 from lab.kubernetes.release import Release
 from lab.nodes import leftovers
+from lab.tls_options import tls_options
 from lab.waiting import wait_until
 from tests.e2e.certs_dirs import wait_for_hosts_toml
 from tests.e2e.workloads import is_waiting_for_image
@@ -126,7 +127,7 @@ def running_registry(cluster: Cluster) -> Iterator[PrivateRegistry]:
 
     registry = PrivateRegistry()
     environ = {"SERVER_NAME": SYSTEM_REGISTRY}  # or the server would look up its name
-    server = WSGIServer(listener, registry, spawn=Pool(), log=None, environ=environ, ssl_context=context)
+    server = WSGIServer(listener, registry, spawn=Pool(), log=None, environ=environ, **tls_options(context))
     server.start()
     try:
         yield registry

@@ -7,7 +7,6 @@ recognize it. No mirror runs here, so a small server at that port does only this
 """
 
 import socket
-import ssl
 from contextlib import ExitStack, closing
 from datetime import timedelta
 from functools import partial
@@ -27,6 +26,7 @@ from app.registry.oci import parse_path
 from app.upstream.check import RegistryChecker
 from lab.nodes.lab import Lab
 from lab.nodes.rykte import REGISTRY_PORT
+from lab.tls_options import tls_options
 from tests.integration.certificates import create_certificate, server_context
 
 HOST = "registry.test"
@@ -135,8 +135,8 @@ class CheckedNode:
         for port in (PLAIN, NO_TLS):
             self._start_registry(port)
         for port in (TLS, STRANGE, UNVERIFIED):
-            self._start_registry(port, ssl_context=server_context(certificate, key))
-        self._start_registry(EXPIRED, ssl_context=server_context(expired_certificate, key))
+            self._start_registry(port, **tls_options(server_context(certificate, key)))
+        self._start_registry(EXPIRED, **tls_options(server_context(expired_certificate, key)))
 
         self._write_hosts_file(PLAIN, f'server = "http://{HOST}:{PLAIN}"')
         self._write_hosts_file(TLS, f'ca = "{certificate}"')
@@ -158,7 +158,7 @@ class CheckedNode:
         start_response("404 Not Found", [("Content-Length", "0")])
         return []
 
-    def _start_registry(self, port: int, **tls: ssl.SSLContext) -> None:
+    def _start_registry(self, port: int, **tls: object) -> None:
         with self._lab.upstream.namespace.entered():
             server = WSGIServer(("0.0.0.0", port), self.registry, spawn=1000, log=None, error_log=None, **tls)
             server.start()

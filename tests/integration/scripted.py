@@ -28,6 +28,7 @@ from gevent.pywsgi import WSGIHandler, WSGIServer
 from lab.nodes.image import MANIFEST_TYPE, Content, Document, Image
 from lab.nodes.lab import Lab
 from lab.nodes.upstream import LOGIN, REGISTRY
+from lab.tls_options import tls_options
 from tests.integration.certificates import server_context
 
 HOST = REGISTRY.partition(":")[0]
@@ -115,13 +116,15 @@ class ScriptedRegistry:
             context = server_context(lab.directory / f"{certificate}.crt", lab.directory / f"{certificate}.key")
             context.verify_mode = ssl.CERT_OPTIONAL  # a client may show the certificate `UNTRUSTED`
             context.load_verify_locations(lab.directory / f"{UNTRUSTED}.crt")
-            self._tls["ssl_context"] = context
+            self._tls = tls_options(context)
 
     def __enter__(self) -> Self:
         with self._lab.upstream.namespace.entered():
             listener = socket.create_server(("0.0.0.0", self.port))
         environ = {"SERVER_NAME": HOST}  # or the server would look up its name
-        self._server = _QuietServer(listener, self._serve, spawn=1000, log=None, environ=environ, **self._tls)
+        self._server = WSGIServer(
+            listener, self._serve, spawn=1000, handler_class=_TlsHandler, log=None, environ=environ, **self._tls
+        )
         self._server.start()
         for node in self._lab.nodes.values():
             needs_file = node.rykte.process.is_running() and not node.rykte.watch_hosts.is_running()
@@ -288,16 +291,6 @@ class _TlsHandler(WSGIHandler):
         is_tls = isinstance(self.socket, ssl.SSLSocket)
         tls = f"{self.socket.cipher()}, client certificate {self.socket.getpeercert()}" if is_tls else ""
         return super().get_environ() | {"tls": tls, "socket": self.socket}
-
-
-class _QuietServer(WSGIServer):
-    handler_class = _TlsHandler
-
-    def wrap_socket_and_handle(self, client_socket: Any, address: Any) -> None:
-        try:
-            super().wrap_socket_and_handle(client_socket, address)
-        except OSError:
-            client_socket.close()  # containerd has refused the certificate
 
 
 def at_once(function: Callable[[Any], Any], items: Sequence[Any]) -> list[Any]:
