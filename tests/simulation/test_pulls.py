@@ -85,6 +85,7 @@ def count_downloaders(results: Sequence[PullResult]) -> int:
         126006,  # the same, and it could send stripes in the second attempt
         422295867,  # the same, in a shared download
         225748931,  # the registry returns just after the cluster has refused a pull
+        390830156,  # a mirror misses the pull of a public image, and the registry fails before its check
         770676068,  # slow disks, and each node wants other layers first
         513177259,  # the retries of two images begin with a blob that both have
         600001410,  # the root's disk is slow

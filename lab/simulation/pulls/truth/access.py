@@ -10,7 +10,7 @@ Each host runs a *mirror*, which can get any image from the hosts that have it. 
 
 from collections.abc import Iterator
 
-from lab.simulation.pulls.scenario import Attempt, Ending, Image, Outcome, PullResult, Secret
+from lab.simulation.pulls.scenario import STOPS_MIRROR, Attempt, Ending, Image, Outcome, PullResult, Secret
 from lab.simulation.pulls.truth.history import Copy
 
 #: With one of these options, a mirror resolves names for every pod. Scenarios let them cover all names or none.
@@ -39,11 +39,11 @@ def must_be_granted(outcome: Outcome, result: PullResult, attempt: Attempt, copy
 
     That takes a *grant*, which the holder earns from the login of a pull. containerd logs in only if the mirror runs,
     and if it has to download the manifest: not if the host has the same image from another repository. A public image
-    also earns one by a check, but not with containerd 1.x.
+    also earns one by a check, but not with containerd 1.x, or if the registry fails before that check.
     """
     scenario = outcome.scenario
     is_public = scenario.may_pull(scenario.image_of(result.pull).repository, Secret.NONE)
-    can_check = not scenario.hosts[copy.host].containerd.startswith("1.")
+    can_check = not scenario.hosts[copy.host].containerd.startswith("1.") and not _may_check_too_late(outcome, copy)
     if (is_public and can_check) or scenario.is_air_gap or _is_opened(outcome, result.pull.host):
         return True
 
@@ -53,6 +53,18 @@ def must_be_granted(outcome: Outcome, result: PullResult, attempt: Attempt, copy
         if (earlier.name, earlier.image, earlier.secret) == (attempt.name, copy.image, attempt.secret)
         and earlier.ended_s < attempt.began_s
     )
+
+
+def _may_check_too_late(outcome: Outcome, copy: Copy) -> bool:
+    """Return whether the holder's mirror has missed the pull, and the registry fails before its check must be due."""
+    stops = [fault for fault in outcome.applied_faults if fault.mishap in STOPS_MIRROR]
+    restarts_s = [stop.to_s for stop in stops if stop.host == copy.host and stop.from_s <= copy.stored_s < stop.to_s]
+    if not restarts_s:
+        return False
+
+    # A mirror that finds an image at its start waits up to a second for each member. Those that have crashed count too.
+    due_s = max(restarts_s) + len(outcome.scenario.hosts) + len(stops)
+    return any(copy.stored_s < fault.at_s < due_s for fault in outcome.scenario.registry_faults)
 
 
 def _is_opened(outcome: Outcome, host: int) -> bool:
