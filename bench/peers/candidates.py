@@ -62,6 +62,10 @@ http {{
 """
 
 
+class UnsupportedNode(Exception):
+    """The candidate refuses to run with this case's settings of containerd. The text is the remark for the table."""
+
+
 class Candidate:
     """What all candidates share. By itself, it runs nothing, and containerd asks the registry."""
 
@@ -231,6 +235,14 @@ class Spegel(Candidate):
             self._configure_containerd(node)
             command = ["env", "GOMEMLIMIT=128MiB", str(self._binary), "registry", *self._registry_options(node)]
             self.processes[node] = self._make_process(node, *command)
+
+    def start(self) -> None:
+        try:
+            super().start()
+        except SystemExit as failure:
+            if "discard unpacked layers" in str(failure):  # from version 0.8 on
+                raise UnsupportedNode("refuses to start") from failure
+            raise
 
     def _configure_containerd(self, node: Node) -> None:
         """Write the hosts.toml files, as the chart's init container does."""

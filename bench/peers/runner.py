@@ -7,7 +7,7 @@ long to start keeps one lab for all cases, and only the containerds are restarte
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, nullcontext
 
-from bench.peers.candidates import NODES, Candidate
+from bench.peers.candidates import NODES, Candidate, UnsupportedNode
 from bench.peers.cases import CASES, Case
 from bench.peers.front import secure_front
 from bench.peers.trial import CaseImage, Result, Trial
@@ -23,7 +23,10 @@ def measure_candidate(
     suitable = {name: image for name, image in images.items() if CASES[name].suits(candidate)}
     if not candidate.shares_lab_between_cases:
         for name, image in suitable.items():
-            yield from _measure_in_one_lab(candidate, {name: image}, release)
+            try:
+                yield from _measure_in_one_lab(candidate, {name: image}, release)
+            except UnsupportedNode as refusal:
+                yield name, {"remark": str(refusal)}
     elif suitable:
         yield from _measure_in_one_lab(candidate, suitable, release)
 
