@@ -142,9 +142,18 @@ def test_each_worker_joins_as_a_new_member_and_leaves_at_a_reload_or_stop(lab: L
         members = observer.rykte.api("members")["members"]
         return {member["name"] for member in members if member["node"] == node.name and member["state"] == state}
 
+    def put_off_self_inspection() -> None:
+        """Request a diagnosis, which replaces the one that the worker would begin 3 s after its start.
+
+        That one connects to gunicorn's port just when gunicorn looks, once a second, whether it has to stop. gunicorn
+        prints a traceback of its own if it accepts a connection while it closes that port.
+        """
+        node.rykte.api("doctor")
+
     # SIGHUP makes gunicorn replace its worker. The list can also have workers of earlier tests, so the wait only needs
     # `old` to be among those that have left.
     old = workers_that_are("alive")
+    put_off_self_inspection()
     os.kill(gunicorn.pid, signal.SIGHUP)
     wait_until(f"{old} has left", lambda: workers_that_are("left"), satisfies=old.intersection, timeout_s=20)
     new = wait_until("a new worker has joined", lambda: workers_that_are("alive") - old, timeout_s=60)
@@ -152,6 +161,7 @@ def test_each_worker_joins_as_a_new_member_and_leaves_at_a_reload_or_stop(lab: L
     assert_new_image_comes_from_peer(lab, "reloaded", holder=node, puller=observer)
 
     # SIGTERM ends the new worker, and gunicorn with it.
+    put_off_self_inspection()
     gunicorn.terminate()
     wait_until(f"{new} has left", lambda: workers_that_are("left"), satisfies=new.intersection, timeout_s=20)
     wait_until("gunicorn has ended", lambda: not gunicorn.is_running(), timeout_s=40)
