@@ -133,6 +133,29 @@ def test_added_mirrors_are_asked_before_the_operators_hosts(hosts: EmptyHosts) -
     assert hosts.asked_in_pull(BY_DIGEST) == ["cache", "registry"]
 
 
+def test_a_linked_file_follows_its_target_until_the_operator_edits_it(hosts: EmptyHosts) -> None:
+    """The link gives way to a copy of its target, since the blocks name one registry and the target can serve many."""
+    server = f'server = "{hosts.url("registry")}"\n'
+    file = write_operators_file(hosts, server)
+    target = file.rename(hosts.certs / "shared.toml")
+    file.symlink_to("../shared.toml")
+
+    add_mirrors(hosts, "mirror")
+    assert hosts.asked_in_pull(BY_DIGEST) == ["mirror", "registry"]
+
+    target.write_text(server + cache_table(hosts))
+    add_mirrors(hosts, "mirror")
+    assert hosts.asked_in_pull(BY_DIGEST) == ["mirror", "cache", "registry"]
+
+    file.write_text(file.read_text().replace(hosts.url("cache"), hosts.url("second")))
+    add_mirrors(hosts, "mirror")
+    assert hosts.asked_in_pull(BY_DIGEST) == ["mirror", "second", "registry"]
+
+    HostsFiles(hosts.certs).remove()
+    assert hosts.asked_in_pull(BY_DIGEST) == ["second", "registry"]
+    assert target.read_text() == server + cache_table(hosts)
+
+
 def test_the_mirror_is_asked_first_if_there_was_no_file(hosts: EmptyHosts) -> None:
     add_mirrors(hosts, "mirror")
 

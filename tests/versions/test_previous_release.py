@@ -329,3 +329,24 @@ def test_one_release_replaces_and_removes_the_blocks_of_the_other(
     cluster.add_blocks(second, tmp_path)
 
     assert hosts_toml.read_text() == after_install
+
+
+@in_both_directions
+def test_the_settings_behind_a_link_outlast_a_change_of_release(
+    cluster: Cluster, tmp_path: Path, first: str, second: str
+) -> None:
+    """After an upgrade the link comes back. After a rollback, a file with the same text stays in its place."""
+    operators_text = f'server = "http://{REGISTRY}"\n\n[host."http://cache.test"]\ncapabilities = ["pull"]\n'
+    target = tmp_path / "shared.toml"
+    target.write_text(operators_text)
+    hosts_toml = tmp_path / REGISTRY / "hosts.toml"
+    hosts_toml.parent.mkdir()
+    hosts_toml.symlink_to("../shared.toml")
+
+    cluster.add_blocks(first, tmp_path)
+    cluster.add_blocks(second, tmp_path)
+    assert hosts_toml.read_text().count("http://cache.test") == 1
+    cluster.run_command(second, "mirror", "remove", f"--certs-dir={tmp_path}")
+
+    assert hosts_toml.read_text() == target.read_text() == operators_text
+    assert hosts_toml.is_symlink() == (second == "today")
