@@ -6,7 +6,7 @@ In these roles, many nodes turn to one mirror at the same time:
   aggregator       collects the nodes' reports on the speed of a registry
   holder of a tag  tells the nodes which digest a tag has and who may have it, while the registry is down
 
-Method: the mirror has a cluster key, and a real containerd with 60 images. Each other member has as many, and gets a
+Method: the mirror has a cluster key, and a real containerd with `--images` images. Each other member has 60, and gets a
 new one every hour. Those members are *puppets*: one `Crowd` in this process sends the traffic of all of them. The
 mirror joins them, and downloads each one's *filter*, the summary of its content. Then it takes each role for clients
 that all come within one second. It also collects the reports for `status --cluster`, `images --cluster` and the web UI.
@@ -86,10 +86,11 @@ def _parse_options() -> argparse.Namespace:
         default=[256, 4999],
         help="numbers of clients (default: 256, the most that a coordinator has, and 4999, which it had without cells)",
     )
+    parser.add_argument("--images", type=int, default=_HELD_IMAGES, help="on the mirror's node (default: %(default)s)")
     parser.add_argument("--seconds", type=float, default=30, help="how long the web UI is open (default: 30)")
     options = parser.parse_args()
-    if min(options.members - 1, *options.clients) < 1:
-        parser.error(f"--members {options.members} must be at least 2, and --clients {options.clients} at least 1")
+    if min(options.members - 1, options.images, *options.clients) < 1:
+        parser.error("--members must be at least 2, and --clients and --images at least 1")
     return options
 
 
@@ -111,7 +112,7 @@ def main() -> str | None:
         stack.callback(crowd.stop)
         crowd.start()
 
-        store_options = stack.enter_context(running_containerd(root, _HELD_IMAGES))
+        store_options = stack.enter_context(running_containerd(root, options.images))
         watch_hosts_pid, hosts_options = stack.enter_context(running_watch_hosts(root, node.key_file))
         bootstrap_options = "--bootstrap", "static", "--bootstrap-peers", crowd.seed
         node.options = (*store_options, *hosts_options, "--zone", "zone-0", *bootstrap_options)
