@@ -47,23 +47,22 @@ _HELD_IMAGES = 60
 _NEW_IMAGE_INTERVAL_S = 3600.0
 
 
-def _measure_all_roles(
-    node: LoopbackNode, crowd: Crowd, watch_hosts_pid: int, client_counts: list[int], web_ui_s: float
-) -> bool:
+def _measure_all_roles(node: LoopbackNode, crowd: Crowd, watch_hosts_pid: int, options: argparse.Namespace) -> bool:
     """Print the table, and return whether the commands have succeeded."""
     table = UsageTable(node, watch_hosts_pid)
     table.print_heading(f"{len(crowd.puppets) + 1} members")
     runner = RoleRunner(node, crowd, table)
     runner.measure_join()
+    runner.measure_listing(options.images)
     crowd.start_traffic()
     runner.measure_message_costs()
 
     # The larger numbers come last, because a mirror keeps much of the memory that an overload has taken.
-    smallest_count, *larger_counts = sorted({min(count, len(crowd.puppets)) for count in client_counts})
+    smallest_count, *larger_counts = sorted({min(count, len(crowd.puppets)) for count in options.clients})
     runner.measure_serving_roles(smallest_count)
     status_has_printed = runner.measure_cluster_command("status")
     images_has_printed = runner.measure_cluster_command("images")
-    runner.measure_web_ui(web_ui_s)
+    runner.measure_web_ui(options.seconds)
     for count in larger_counts:
         runner.measure_serving_roles(count)
     return status_has_printed and images_has_printed
@@ -119,7 +118,7 @@ def main() -> str | None:
         stack.callback(node.stop)
 
         gc.disable()  # a collection would stop all clients for a moment, and their requests would then come in a burst
-        has_passed = _measure_all_roles(node, crowd, watch_hosts_pid, options.clients, web_ui_s=options.seconds)
+        has_passed = _measure_all_roles(node, crowd, watch_hosts_pid, options)
         node.kill()  # an orderly end would only take time
     return None if has_passed else "a command has printed no result"
 

@@ -2,14 +2,18 @@
 
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from itertools import batched
 from pathlib import Path
 
 from bench.roles.reports import LAYERS, image_name
 from lab.images import build_archive, build_image
 from lab.loopback.mirrors import wait_for
 from lab.programs import program
+
+#: `ctr` fails to import one archive with thousands of images.
+_IMAGES_PER_ARCHIVE = 100
 
 
 @contextmanager
@@ -26,16 +30,17 @@ def running_containerd(root: Path, image_count: int) -> Iterator[tuple[str, ...]
     with subprocess.Popen([program("containerd-2.4", "containerd"), "-c", config], stderr=subprocess.DEVNULL) as daemon:
         try:
             wait_for("containerd listens", address.exists)
-            _import_images(address, image_count)
+            for numbers in batched(range(image_count), _IMAGES_PER_ARCHIVE, strict=False):
+                _import_images(address, numbers)
             content = f"{root}/root/io.containerd.content.v1.content"
             yield "--store", "containerd", "--containerd-socket", str(address), "--containerd-content-path", content
         finally:
             daemon.kill()
 
 
-def _import_images(containerd_socket: Path, image_count: int) -> None:
+def _import_images(containerd_socket: Path, numbers: Iterable[int]) -> None:
     images = {}
-    for number in range(image_count):
+    for number in numbers:
         distinct_layers = [b"%d %d" % (number, layer) for layer in range(LAYERS)]
         images[image_name(number)] = build_image(distinct_layers)
 

@@ -41,6 +41,8 @@ from bench.roles.reports import image_name
 from bench.roles.usage import UsageTable
 from lab.loopback.mirrors import LoopbackNode, wait_for
 
+#: A mirror needs minutes to read thousands of images on a busy machine.
+_START_TIMEOUT_S = 300.0
 #: The clients of a role come within this time.
 _CLIENTS_ARRIVE_WITHIN_S = 1.0
 #: The cost of a message is the median of this many rounds, each with the clients of a full *cell*. A large cluster
@@ -74,6 +76,12 @@ class RoleRunner:
         self._table.print_line(
             "join", f"ready after {ready_s:.1f} s with {filters_when_ready:.0f} of {members} filters"
         )
+
+    def measure_listing(self, image_count: int) -> None:
+        """Wait until the mirror has read its node's images. It is ready before that, but would not find their tags."""
+        count_images = partial(self._node.read_metric, "rykte_advertised_images ")
+        _wait_with_pauses("the mirror has its images", lambda: count_images() >= image_count)
+        self._table.print_line("listing", f"{image_count} images")
 
     def measure_message_costs(self) -> None:
         """Measure the CPU time of a busy coordinator for a message, and what a new TLS connection adds to it."""
@@ -176,7 +184,7 @@ def _wait_with_pauses(what: str, condition: Callable[[], bool]) -> None:
         time.sleep(0.2)
         return condition()
 
-    wait_for(what, check_after_pause)
+    wait_for(what, check_after_pause, timeout_s=_START_TIMEOUT_S)
 
 
 def _run_script(client: Client, script: Script) -> str:
