@@ -1,7 +1,7 @@
 """Finds out whether a registry can deliver, before a pull leaves its peers for it.
 
 A pull that fell back to a dead registry would hang or fail there, although slow peers have the image. So we first let
-containerd ask the registry about the content, which `app/upstream` calls a *check*. The check has no pull secret,
+containerd ask the registry about the content, which `app/outages` calls a *check*. The check has no pull secret,
 and takes a while, so its result alone does not always settle the question.
 
 **Only the pull's own evidence and a proved outage may keep it from the registry.** Its evidence is the check of its
@@ -18,11 +18,11 @@ from gevent.pool import Group
 
 from app.limited_dict import LimitedDict
 from app.oci.key import Digest, Key
+from app.outages.health import ATTEMPT_TTL_S, CHECK_INTERVAL_S, OUTAGE_CHECK_INTERVAL_S
+from app.outages.registries import Registries
+from app.outages.result import CheckResult
 from app.pulls.record import Pull
 from app.pulls.settings import MAX_RUNNING_PULLS
-from app.upstream.health import ATTEMPT_TTL_S, CHECK_INTERVAL_S, OUTAGE_CHECK_INTERVAL_S
-from app.upstream.registries import Registries
-from app.upstream.result import CheckResult
 
 #: For this long after the registry has resolved a pull's tag, that stands in for a check which is still running.
 _FRESH_DIGEST_TTL_S = 5.0
@@ -112,7 +112,7 @@ class DeliveryChecks:
             result = self._registries.check_once(key).result
         finally:
             # A failure that has not proved an outage yet may be brief, so it is checked again soon. All other results,
-            # good ones too, are kept for the longer interval at which `app/upstream` checks during an outage.
+            # good ones too, are kept for the longer interval at which `app/outages` checks during an outage.
             may_be_brief = result.is_failure and not self._registries.is_down(key)
             ttl_s = CHECK_INTERVAL_S if may_be_brief else OUTAGE_CHECK_INTERVAL_S
             self._latest_checks[key] = _Check(result, expires_at=self._clock() + ttl_s)

@@ -41,6 +41,6 @@ test that plants it to `tests/app/doctor`. A new fact about the running node is 
 | certs directory | Has a directory with a hosts.toml for each registry, and `_default` for all others |
 | `mirror add` | The command `rykte mirror add`, which inserts the mirror into these files |
 | strict registry | Must approve each pull (`--strict-registry`), so the mirror does not serve its tags and manifests |
-| registry check | A pull by which the mirror learns whether a registry is down. It belongs to `app/upstream` |
+| registry check | A pull by which the mirror learns whether a registry is down. It belongs to `app/outages` |
 | CRI plugin | The part of containerd that the kubelet talks to |
 """

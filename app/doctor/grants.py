@@ -10,8 +10,8 @@ from pathlib import Path
 from app.background import in_turns
 from app.doctor.diagnosis import join_names
 from app.hosts.exchange import load_kubelet_grants, load_pool, load_records_problem
+from app.names.rule import TagRule
 from app.oci.key import Digest, Key
-from app.upstream.rule import TagRule
 
 #: A new node may take this long to reach the API server and to get its labels.
 POOL_TIMEOUT_S = 120.0

@@ -1,7 +1,7 @@
 """The hosts.toml with which containerd *checks* whether one host is down. Pure.
 
 Before the mirror resolves a tag in the registry's place, it has containerd check whether the registry is really down
-(`app/upstream/check.py`). But containerd reports only one error for all hosts of a hosts.toml, and one of them is the
+(`app/outages/check.py`). But containerd reports only one error for all hosts of a hosts.toml, and one of them is the
 mirror itself. So a check asks each host separately. For that, `checks.py` gives each host a directory of its own, which
 containerd reads in place of its `config_path`:
 

@@ -41,7 +41,7 @@ Terms:
   Kubernetes), normally the kubelet's.
 - *download slot*: containerd downloads only a few blobs at a time, so a pull may wait for minutes without a request.
 - *fall back*: the mirror declines a request, and containerd gets the content from the registry.
-- *outage*: the registry is down, so the cluster resolves tags in its place (`app/upstream`).
+- *outage*: the registry is down, so the cluster resolves tags in its place (`app/outages`).
 - *tenant*: a user of the cluster, who can pull any image and may be hostile.
 - *tick* and *poll*: the periodic update of the pulls from containerd's files, and that from its leases.
 

@@ -38,7 +38,7 @@ Terms:
 - To *decline* a request is to respond with an error that sends the client to its next host. We decline after a *miss*,
   when no source delivers, and as a *refusal*, when a rule says that we must not serve.
 - A *hint* is a text for the pod's events. containerd gets it in place of a 404 when we decline.
-- A *check* finds out whether a registry works: we let containerd repeat a request there (app/upstream).
+- A *check* finds out whether a registry works: we let containerd repeat a request there (app/outages).
 - A *cause* is the error with which a pull has failed at the registry, as a check has found it.
 - A *ticket* connects the requests that containerd sends while it waits for one response, or logs in for it.
 """

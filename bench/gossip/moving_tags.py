@@ -1,6 +1,6 @@
 """Counts the broadcasts by which nodes say that a tag has moved, for `bench.gossip.rollout --moving-tags`.
 
-Each node that pulls a tag's new image from the registry could say so. The product's rules (`app/upstream/news.py`) let
+Each node that pulls a tag's new image from the registry could say so. The product's rules (`app/tags/news.py`) let
 it wait for a random time, and keep silent if it has heard the news by then. So the count depends on how many nodes pull
 within the time that a broadcast needs to spread.
 
@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from hashlib import sha256
 from random import Random
 
-from app.upstream.news import Holders, News, NewsBoard, Subject, draw_delay_s, encode
+from app.tags.news import Holders, News, NewsBoard, Subject, draw_delay_s, encode
 
 _MOVES_PER_HOUR = 2
 _SIMULATED_MOVES = 20

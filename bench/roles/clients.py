@@ -28,6 +28,7 @@ from app.deadline.exchange import AGGREGATOR_TIMEOUT_S, RATES_PREFIX
 from app.deadline.messages import RateReport, RegistryRate
 from app.deadline.settings import RATE_REPORT_PAUSE_S
 from app.fetch.settings import COMPARISON_RETRY_INTERVAL_S, COMPARISON_TIMEOUT_S, SHORT_WAIT_TIMEOUT_S
+from app.grants.claims import CLAIMS_PREFIX, REPLY_TIMEOUT_S, ClaimQuery
 from app.herd.messages import PREFIX, Advice, AskAgain, ParentRequest, Report
 from app.herd.settings import (
     CHILD_REPORT_INTERVAL_S,
@@ -41,7 +42,6 @@ from app.peers.client import Peers
 from app.peers.http_message import read_head, write_request
 from app.peers.messages import PeerMessage, parse_message
 from app.transfer.tls_socket import RECORD_BYTES, TlsSocket
-from app.upstream.claims import CLAIMS_PREFIX, REPLY_TIMEOUT_S, ClaimQuery
 from bench.overhead.puppets import Puppet
 
 REGISTRY = "registry.example"

@@ -19,8 +19,8 @@ from app.directory.bloom import Bloom
 from app.directory.protocol import DirectoryProtocol, DirectoryRequest
 from app.directory.sync_schedule import SyncReason
 from app.directory.versions import Delta, FilterSnapshot, Version, decode_delta, encode_delta, origin_of
+from app.tags import news
 from app.telemetry.metrics import Metrics
-from app.upstream import news
 from lab.simulation.gossip.directory_cluster import member
 
 _METRICS = Metrics()  # creating one for each input would take most of the time

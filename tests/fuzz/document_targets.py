@@ -22,6 +22,7 @@ from app.content.values import Descriptor
 from app.content.walk import MalformedManifest, to_manifest, walk
 from app.deadline.aggregator import RateAggregator
 from app.deadline.messages import RateReport, RegistryRate
+from app.grants.claims import ClaimQuery, ClaimReply
 from app.herd.coordinator import Coordinator
 from app.herd.messages import (
     Advice,
@@ -40,7 +41,6 @@ from app.herd.messages import (
 )
 from app.oci.key import Digest
 from app.peers.messages import BadMessage, parse_message
-from app.upstream.claims import ClaimQuery, ClaimReply
 from lab.fakes.admin import fake_mirror, fake_pull, held_image
 from lab.images import build_image
 from tests.gossip.wire.encryption import SECRETS

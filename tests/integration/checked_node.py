@@ -22,8 +22,8 @@ from gevent.pywsgi import WSGIServer
 from app.content.containerd.api import ContainerdApi
 from app.doctor.containerd_files import find_routes
 from app.oci.key import Key, parse_image_name
+from app.outages.check import RegistryChecker
 from app.registry.oci import parse_path
-from app.upstream.check import RegistryChecker
 from lab.nodes.lab import Lab
 from lab.nodes.rykte import REGISTRY_PORT
 from lab.tls_options import tls_options

@@ -27,8 +27,8 @@ from dataclasses import dataclass, field
 import gevent
 import pytest
 
-from app.upstream.decision import MIN_RETRY_DELAY_S
-from app.upstream.health import MIN_OUTAGE_S
+from app.names.decision import MIN_RETRY_DELAY_S
+from app.outages.health import MIN_OUTAGE_S
 from lab.nodes.containerd import Release
 from lab.nodes.holders import wait_until_known
 from lab.nodes.lab import Lab

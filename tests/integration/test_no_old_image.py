@@ -19,8 +19,8 @@ from itertools import product
 
 import pytest
 
-from app.upstream.decision import MIN_RETRY_DELAY_S
-from app.upstream.health import MIN_OUTAGE_S
+from app.names.decision import MIN_RETRY_DELAY_S
+from app.outages.health import MIN_OUTAGE_S
 from lab.nodes.containerd import Release
 from lab.nodes.image import Image
 from lab.nodes.lab import Lab

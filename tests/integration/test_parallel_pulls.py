@@ -17,7 +17,7 @@ from threading import Event
 
 import pytest
 
-from app.upstream.decision import MIN_RETRY_DELAY_S
+from app.names.decision import MIN_RETRY_DELAY_S
 from lab.nodes.containerd import Release
 from lab.nodes.cri import Call, Outcome
 from lab.nodes.holders import wait_until_served

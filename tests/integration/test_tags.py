@@ -21,8 +21,8 @@ from functools import partial
 import pytest
 
 from app.content.containerd.api import ContainerdApi
-from app.upstream.decision import MIN_RETRY_DELAY_S
-from app.upstream.watch import CHECK_DELAY_S
+from app.names.decision import MIN_RETRY_DELAY_S
+from app.outages.watch import CHECK_DELAY_S
 from lab.images import build_image, tar_layer
 from lab.nodes.command import CommandFailed
 from lab.nodes.containerd import Release

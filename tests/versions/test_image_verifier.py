@@ -21,8 +21,8 @@ import pytest
 from app.content.containerd.api import ContainerdApi
 from app.doctor.containerd_files import find_routes
 from app.oci.key import parse_image_name
-from app.upstream.check import RegistryChecker
-from app.upstream.result import UNKNOWN, WORKS
+from app.outages.check import RegistryChecker
+from app.outages.result import UNKNOWN, WORKS
 from lab.nodes.containerd import Release
 from lab.nodes.image import Image
 from lab.nodes.lab import Lab

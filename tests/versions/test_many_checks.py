@@ -17,7 +17,7 @@ from gevent.pool import Pool
 
 from app.content.values import PullSecret
 from app.oci.key import Key
-from app.upstream.result import CheckResult
+from app.outages.result import CheckResult
 from lab.nodes.containerd import Release
 from lab.nodes.http import ask
 from lab.nodes.lab import Lab

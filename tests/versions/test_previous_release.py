@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from app.upstream.health import MIN_OUTAGE_S
+from app.outages.health import MIN_OUTAGE_S
 from lab.nodes.command import run
 from lab.nodes.containerd import Release
 from lab.nodes.herd import download_counts, pull_everywhere

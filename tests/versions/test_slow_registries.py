@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from app.upstream.decision import MIN_RETRY_DELAY_S
+from app.names.decision import MIN_RETRY_DELAY_S
 from lab.nodes.command import run
 from lab.nodes.containerd import Release
 from lab.nodes.lab import Lab

@@ -31,9 +31,9 @@ from app.local.verifier import Verifier
 from app.net.address import host_port
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key
+from app.outages.registries import Registries
 from app.peers.tags import is_other_version, latest_starts, node_name_of, registry_port, zone
 from app.telemetry.metrics import Metrics, sum_series
-from app.upstream.registries import Registries
 from gossip.membership import Engine, Member
 
 #: Maximum number of names in `Store.over_budget`. The log has all of them.

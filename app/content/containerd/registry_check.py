@@ -1,6 +1,6 @@
 """Tests a registry from containerd's side, by letting containerd begin a pull. The result is containerd's error text.
 
-`app/upstream` judges from that text whether the registry is reachable. There are two ways:
+`app/outages` judges from that text whether the registry is reachable. There are two ways:
 
 - `check_by_pull` pulls over *CRI*, the API that the kubelet uses.
 - `check_by_transfer` uses a *transfer*, containerd's own kind of pull, for which we can choose the hosts.toml files.
@@ -209,4 +209,4 @@ def _error_text(code: grpc.StatusCode, details: str) -> str:
     is_containerds_timeout = "failed to resolve" in details and "deadline exceeded" not in details
     if is_containerds_timeout:
         return details
-    return "context deadline exceeded"  # `OWN_TIMEOUT` in app/upstream/error_texts.py
+    return "context deadline exceeded"  # `OWN_TIMEOUT` in app/outages/error_texts.py

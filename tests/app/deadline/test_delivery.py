@@ -19,10 +19,10 @@ import pytest
 
 from app.deadline.delivery import DeliveryChecks, unknown_manifest_in
 from app.oci.key import Digest, Key, parse_image_name
-from app.upstream.health import ATTEMPT_TTL_S, CHECK_INTERVAL_S
-from app.upstream.result import CheckReport, CheckResult
+from app.outages.health import ATTEMPT_TTL_S, CHECK_INTERVAL_S
+from app.outages.result import CheckReport, CheckResult
 from lab.fakes.upstream import FakeUpstream
-from tests.app.upstream.check_results import (
+from tests.app.outages.check_results import (
     GOT_5XX,
     GOT_401,
     GOT_404,

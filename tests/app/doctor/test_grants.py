@@ -9,10 +9,10 @@ import pytest
 
 from app.content.values import Image
 from app.doctor.grants import GRANT_TIMEOUT_S, POOL_TIMEOUT_S, ImagesWithoutGrant, UnknownPool, UnusableRecords
+from app.grants.grants import NODE
 from app.hosts.exchange import save_kubelet_records, save_pool
 from app.hosts.kubelet import KubeletRecords
 from app.oci.key import parse_image_name
-from app.upstream.grants import NODE
 from lab.fakes.clock import FakeClock
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import NO_TAG, make_tag_rule

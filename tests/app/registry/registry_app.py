@@ -22,6 +22,8 @@ from werkzeug.test import TestResponse
 
 from app.content.values import Descriptor
 from app.local.verifier import Verifier
+from app.names.lazy_caches import LazyCacheRule
+from app.names.rule import TagRule
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key
 from app.registry.content import ContentHandler
@@ -31,8 +33,6 @@ from app.registry.views import FastLayer, create_app
 from app.source import Body, Content, Interrupted, Query, SourceGone, Span
 from app.telemetry.metrics import Metrics
 from app.transfer.uploads import Uploads
-from app.upstream.lazy_caches import LazyCacheRule
-from app.upstream.rule import TagRule
 from app.wsgi_contract import WsgiApp
 from lab.fakes.permissive import NoMonitor, NoPeers, make_admission, make_exclusions, make_local_source, make_uploads
 from lab.fakes.store import FakeStore

@@ -17,14 +17,14 @@ from werkzeug.test import create_environ
 
 from app.access.headers import FORWARDED_BY
 from app.local.verifier import Verifier
+from app.names.lazy_caches import LazyCacheRule
+from app.names.rule import TagRule
 from app.oci.key import Digest, Key
 from app.registry.content import ContentHandler
 from app.registry.record import RequestRecorder
 from app.registry.tickets import Tickets
 from app.registry.views import FastLayer, create_app
 from app.telemetry.metrics import Metrics
-from app.upstream.lazy_caches import LazyCacheRule
-from app.upstream.rule import TagRule
 from lab.fakes.permissive import NoMonitor, NoPeers, make_exclusions, make_local_source, make_uploads
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import FakeUpstream, make_tag_rule

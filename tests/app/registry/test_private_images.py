@@ -19,11 +19,11 @@ from werkzeug.wrappers import Response
 
 from app.access.access import client_token
 from app.content.values import Image, PullSecret
+from app.grants.grants import EVERYBODY, NODE, grantee_of
 from app.oci.entry import Entry
 from app.oci.key import Digest
+from app.outages.result import CheckResult
 from app.source import HolderCounts, LatestTag
-from app.upstream.grants import EVERYBODY, NODE, grantee_of
-from app.upstream.result import CheckResult
 from lab.images import TestImage, build_image, build_index
 from tests.app.registry.registry_port import IMAGE, TAG, TOKEN_HEADERS, RegistryPort, parse_challenge
 

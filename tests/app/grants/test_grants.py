@@ -1,0 +1,383 @@
+"""Tests for `Grants`, which knows to whom a registry has given an image, so that an outage opens it to nobody else.
+
+A grant is for one `repository@digest`, and for one *grantee*: `EVERYBODY`, the pods of the node's pool (`NODE`), or
+those with one pull secret. `test_logins.py` and `test_public_images.py` show how a node earns one.
+"""
+
+import re
+from dataclasses import replace
+
+import pytest
+
+from app.config.values import shared_registry
+from app.content.values import PullSecret
+from app.grants.grants import EVERYBODY, NODE, grantee_of
+from app.hosts.exchange import GRANTS_FILE
+from app.hosts.kubelet import KubeletGrant, hash_secret
+from app.oci.admission import Admission
+from app.oci.key import Key, parse_image_name
+from lab.fakes.permissive import make_admission
+from lab.images import build_image, build_index
+from tests.app.grants.granting_cluster import (
+    IMAGE,
+    OTHER_IMAGE,
+    POLL_S,
+    REPOSITORY,
+    GrantingCluster,
+    GrantingNode,
+    key_of,
+)
+
+KEY = key_of(IMAGE)
+SECRET = PullSecret("id", "shop", "swordfish")
+WITH_SECRET = grantee_of(SECRET, KEY)
+EACH_GRANTEE = pytest.mark.parametrize("grantee", [EVERYBODY, NODE, WITH_SECRET], ids=["everybody", "pool", "secret"])
+
+
+def _give_image_with_grant(node: GrantingNode, grantee: str) -> GrantingNode:
+    node.grants.record(node.store_image(IMAGE), grantee)
+    return node
+
+
+def _finds(node: GrantingNode, grantee: str, image: Key = KEY) -> bool:
+    return node.grants.find(image, [grantee]) == grantee
+
+
+# -- what a grant covers --
+
+
+@EACH_GRANTEE
+def test_the_holder_and_its_peers_find_a_grant(cluster: GrantingCluster, grantee: str) -> None:
+    holder = _give_image_with_grant(cluster.add_node(), grantee)
+
+    assert _finds(holder, grantee)
+    assert _finds(cluster.add_node(), grantee)
+
+
+@EACH_GRANTEE
+@pytest.mark.parametrize(
+    "repository",
+    [
+        pytest.param("a.test/shop/admin", id="another repository"),
+        pytest.param("b.test/shop/web", id="another registry"),
+        pytest.param("a.test:5000/shop/web", id="another port"),
+        pytest.param("A.test/shop/web", id="another spelling"),
+    ],
+)
+def test_a_grant_does_not_cover_the_same_digest_in_another_repository(
+    cluster: GrantingCluster, repository: str, grantee: str
+) -> None:
+    holder = _give_image_with_grant(cluster.add_node(), grantee)
+
+    elsewhere = holder.store_image(IMAGE, repository)
+
+    assert not _finds(holder, grantee, elsewhere)
+    assert not _finds(cluster.add_node(), grantee, elsewhere)
+
+
+@EACH_GRANTEE
+def test_a_grant_does_not_cover_another_image_of_the_repository(cluster: GrantingCluster, grantee: str) -> None:
+    holder = _give_image_with_grant(cluster.add_node(), grantee)
+
+    other = holder.store_image(OTHER_IMAGE)
+
+    assert not _finds(holder, grantee, other)
+    assert not _finds(cluster.add_node(), grantee, other)
+
+
+@pytest.mark.parametrize(
+    "grantee",
+    [
+        pytest.param(EVERYBODY, id="everybody"),
+        pytest.param(NODE, id="the pool"),
+        pytest.param(grantee_of(replace(SECRET, password="wrong"), KEY), id="another password"),
+        pytest.param(grantee_of(replace(SECRET, username="other"), KEY), id="another user"),
+    ],
+)
+def test_the_grant_of_a_secret_covers_nobody_else(cluster: GrantingCluster, grantee: str) -> None:
+    holder = _give_image_with_grant(cluster.add_node(), WITH_SECRET)
+    holder.matches_everything = True
+
+    assert not _finds(holder, grantee)
+    assert not _finds(cluster.add_node(), grantee)
+
+
+def test_identity_tokens_are_told_apart() -> None:
+    first = PullSecret("id", identity_token="first")
+    second = PullSecret("id", identity_token="second")
+
+    assert grantee_of(first, KEY) != grantee_of(second, KEY)
+
+
+def test_a_grantee_does_not_show_that_two_repositories_have_the_same_secret() -> None:
+    assert grantee_of(SECRET, KEY) != grantee_of(SECRET, key_of(IMAGE, "a.test/shop/admin"))
+
+
+# -- pools --
+
+
+@pytest.mark.parametrize(
+    ("holders_pool", "askers_pool", "is_found"),
+    [
+        pytest.param("blue", "blue", True, id="the same pool"),
+        pytest.param("blue", "green", False, id="another pool"),
+        pytest.param("", "", True, id="both have no pool label"),
+        pytest.param("blue", "", False, id="only the holder has a label"),
+        pytest.param("", None, False, id="the asker's pool is unknown"),
+        pytest.param(None, "", False, id="the holder's pool is unknown"),
+        pytest.param(None, None, False, id="both are unknown"),
+    ],
+)
+def test_the_grant_of_a_pool_is_found_only_in_that_pool(
+    cluster: GrantingCluster, holders_pool: str | None, askers_pool: str | None, is_found: bool
+) -> None:
+    _give_image_with_grant(cluster.add_node(pool=holders_pool), NODE)
+
+    assert _finds(cluster.add_node(pool=askers_pool), NODE) is is_found
+
+
+@pytest.mark.parametrize("grantee", [EVERYBODY, WITH_SECRET], ids=["everybody", "secret"])
+def test_other_grants_do_not_depend_on_the_pool(cluster: GrantingCluster, grantee: str) -> None:
+    _give_image_with_grant(cluster.add_node(pool=None), grantee)
+
+    assert _finds(cluster.add_node(pool="green"), grantee)
+    assert _finds(cluster.add_node(pool=None), grantee)
+
+
+def test_a_grant_serves_its_own_node_at_once_and_the_pool_when_that_is_known(cluster: GrantingCluster) -> None:
+    holder = _give_image_with_grant(cluster.add_node(pool=None), NODE)
+    assert _finds(holder, NODE)
+
+    holder.write_pool("blue")
+    cluster.pass_time(POLL_S)
+
+    assert _finds(cluster.add_node(pool="blue"), NODE)
+
+
+# -- the kubelet's records, which name an image by the digest of its config --
+
+
+def _record(secret: PullSecret | None, repository: str = REPOSITORY) -> KubeletGrant:
+    secret_hash = None if secret is None else hash_secret(secret.username, secret.password)
+    return KubeletGrant(repository, str(IMAGE.config.digest), secret_hash)
+
+
+@pytest.mark.parametrize(
+    ("record", "grantees"),
+    [
+        pytest.param(_record(None), {NODE}, id="all pods of the node"),
+        pytest.param(_record(SECRET), {WITH_SECRET}, id="a secret"),
+        pytest.param(_record(None, "a.test/shop/admin"), set(), id="another repository"),
+        pytest.param(KubeletGrant(REPOSITORY, str(OTHER_IMAGE.config.digest), None), set(), id="another image"),
+    ],
+)
+def test_a_record_of_the_kubelet_is_a_grant(cluster: GrantingCluster, record: KubeletGrant, grantees: set[str]) -> None:
+    holder = cluster.add_node()
+    holder.store_image(IMAGE)
+
+    holder.replace_kubelet_records(record)
+
+    for node in holder, cluster.add_node():
+        assert {grantee for grantee in (EVERYBODY, NODE, WITH_SECRET) if _finds(node, grantee)} == grantees
+
+
+def test_a_secret_that_was_recorded_for_a_pull_by_the_pools_grant_opens_nothing(cluster: GrantingCluster) -> None:
+    """The kubelet takes any secret for a valid one if the pull has worked, although the registry has not seen it."""
+    holder = cluster.add_node()
+    holder.grants.record(holder.store_image(IMAGE), NODE)
+    puller = cluster.add_node()
+    cluster.pass_time(POLL_S)
+    assert puller.grants.admit_pod(KEY, lambda: SECRET) is None
+
+    puller.store_image(IMAGE)
+    puller.replace_kubelet_records(_record(SECRET))
+
+    assert puller.grants.own_grantees(KEY) == {NODE}
+
+
+def test_a_record_covers_the_index_above_its_config(cluster: GrantingCluster) -> None:
+    holder = cluster.add_node()
+    index = holder.store_image(build_index({"linux/amd64": IMAGE, "linux/arm64": OTHER_IMAGE}))
+
+    holder.replace_kubelet_records(_record(SECRET))
+
+    assert _finds(cluster.add_node(), WITH_SECRET, index)
+
+
+def test_a_record_may_come_before_its_image(cluster: GrantingCluster) -> None:
+    holder = cluster.add_node()
+    holder.replace_kubelet_records(_record(SECRET))
+    asker = cluster.add_node()
+    assert not _finds(asker, WITH_SECRET)
+
+    holder.store_image(IMAGE)
+
+    assert _finds(asker, WITH_SECRET)
+
+
+def test_a_grant_ends_when_the_kubelet_replaces_its_record(cluster: GrantingCluster) -> None:
+    holder = cluster.add_node()
+    holder.store_image(IMAGE)
+    holder.replace_kubelet_records(_record(SECRET))
+    rotated = replace(SECRET, password="rotated")
+
+    holder.replace_kubelet_records(_record(rotated))
+
+    for node in holder, cluster.add_node():
+        assert not _finds(node, WITH_SECRET)
+        assert _finds(node, grantee_of(rotated, KEY))
+
+
+def test_records_that_can_not_be_read_grant_nothing(cluster: GrantingCluster) -> None:
+    holder = cluster.add_node()
+    holder.store_image(IMAGE)
+    holder.replace_kubelet_records(_record(None))
+
+    (holder.exchange_dir / GRANTS_FILE).unlink()
+    cluster.pass_time(POLL_S)
+
+    assert not _finds(holder, NODE)
+    assert not _finds(cluster.add_node(), NODE)
+
+
+# -- how long a grant lasts --
+
+
+@EACH_GRANTEE
+def test_a_grant_outlasts_a_restart_of_the_mirror(cluster: GrantingCluster, grantee: str) -> None:
+    holder = _give_image_with_grant(cluster.add_node(), grantee)
+
+    holder.restart_mirror()
+
+    assert _finds(holder, grantee)
+    assert _finds(cluster.add_node(), grantee)
+
+
+def test_a_label_is_valid_in_containerd_and_does_not_have_the_kubelets_hash(cluster: GrantingCluster) -> None:
+    holder = _give_image_with_grant(cluster.add_node(), WITH_SECRET)
+
+    (label,) = holder.store.contents[IMAGE.digest].grants
+
+    assert re.fullmatch(r"[0-9a-z.]{1,100}", label)
+    assert hash_secret(SECRET.username, SECRET.password)[:16] not in label
+
+
+def test_a_grant_waits_until_the_image_is_stored_in_its_own_repository(cluster: GrantingCluster) -> None:
+    holder = cluster.add_node()
+    asker = cluster.add_node()
+    holder.grants.record(KEY, EVERYBODY)
+    holder.store_image(IMAGE, "a.test/shop/admin")
+    assert not _finds(holder, EVERYBODY)
+
+    holder.store_image(IMAGE)
+
+    assert _finds(asker, EVERYBODY)
+
+
+def test_a_grant_is_withdrawn_with_the_last_name_in_its_repository(cluster: GrantingCluster) -> None:
+    holder = _give_image_with_grant(cluster.add_node(), EVERYBODY)
+    elsewhere = holder.store_image(IMAGE, "a.test/shop/admin")
+    holder.grants.record(elsewhere, EVERYBODY)
+
+    holder.remove_name(KEY)
+
+    asker = cluster.add_node()
+    assert not _finds(asker, EVERYBODY)
+    assert _finds(asker, EVERYBODY, elsewhere)
+
+
+def test_a_grant_is_deleted_with_its_manifest(cluster: GrantingCluster) -> None:
+    holder = _give_image_with_grant(cluster.add_node(), EVERYBODY)
+
+    holder.store.drop_blob(IMAGE.digest)
+    assert holder.filter.keys == {}
+
+    holder.store_image(IMAGE)
+    assert not _finds(holder, EVERYBODY)
+
+
+def test_grants_are_advertised_anew_when_the_keys_change(cluster: GrantingCluster) -> None:
+    holder = _give_image_with_grant(cluster.add_node(keys=[b"old"]), EVERYBODY)
+
+    holder.access.use([b"new"])
+    cluster.pass_time(POLL_S)
+
+    assert _finds(cluster.add_node(keys=[b"new"]), EVERYBODY)
+    assert not _finds(cluster.add_node(keys=[b"old"]), EVERYBODY)
+
+
+# -- what is advertised --
+
+
+def test_the_other_grants_of_a_public_image_take_no_room_in_the_filter(cluster: GrantingCluster) -> None:
+    holder = cluster.add_node()
+
+    for grantee in NODE, WITH_SECRET, EVERYBODY:
+        _give_image_with_grant(holder, grantee)
+
+    assert holder.filter.keys.keys() == _give_image_with_grant(cluster.add_node(), EVERYBODY).filter.keys.keys()
+
+
+@pytest.mark.parametrize(
+    ("repository", "admission"),
+    [
+        pytest.param("localhost:5000/web", make_admission(), id="a registry on localhost"),
+        pytest.param(REPOSITORY, make_admission(strict=("a.test/",)), id="a strict registry"),
+        pytest.param(REPOSITORY, make_admission(filters=[re.compile("^a.test/")]), id="a filtered registry"),
+    ],
+)
+def test_some_grants_are_neither_advertised_nor_sought_among_peers(
+    cluster: GrantingCluster, repository: str, admission: Admission
+) -> None:
+    holder = cluster.add_node(admission=admission)
+    holder.matches_everything = True
+    image = holder.store_image(IMAGE, repository)
+
+    holder.grants.record(image, EVERYBODY)
+
+    assert holder.filter.keys == {}
+    assert not _finds(cluster.add_node(admission=admission), EVERYBODY, image)
+    assert holder.questions == []
+
+
+# -- `--shared-registry` --
+
+
+@pytest.mark.parametrize(
+    ("option", "name", "is_shared"),
+    [
+        pytest.param("*", "a.test:5000/web:1", True, id="all registries"),
+        pytest.param("a.test", "a.test/shop/web:1", True, id="a registry"),
+        pytest.param("a.test", "a.test:443/shop/web:1", True, id="its default port"),
+        pytest.param("a.test", "a.test:5000/shop/web:1", False, id="another port"),
+        pytest.param("a.test:5000", "a.test:5000/shop/web:1", True, id="a registry with a port"),
+        pytest.param("a.test:5000", "a.test/shop/web:1", False, id="the name lacks the port"),
+        pytest.param("a.test:5000", "a.test:50001/shop/web:1", False, id="a longer port"),
+        pytest.param("a.test", "a.test.example/shop/web:1", False, id="a longer host"),
+        pytest.param("a.test/shop", "a.test/shop:1", True, id="a repository"),
+        pytest.param("a.test/shop", "a.test/shop/web:1", True, id="a repository below it"),
+        pytest.param("a.test/shop", "a.test/shopping/web:1", False, id="a longer repository"),
+        pytest.param("docker.io", "index.docker.io/library/redis:7", True, id="another name of Docker Hub"),
+    ],
+)
+def test_a_shared_registry_covers_only_its_own_port_and_path(
+    cluster: GrantingCluster, option: str, name: str, is_shared: bool
+) -> None:
+    node = cluster.add_node(shared_prefixes=(shared_registry(option),))
+
+    assert node.grants.is_shared(parse_image_name(name)) is is_shared
+
+
+def test_no_registry_is_shared_by_default(cluster: GrantingCluster) -> None:
+    assert not cluster.add_node().grants.is_shared(KEY)
+
+
+def test_only_images_that_would_need_a_grant_are_listed_as_lacking_one(cluster: GrantingCluster) -> None:
+    node = cluster.add_node(shared_prefixes=("shared.test/",), admission=make_admission(strict=("strict.test/",)))
+    _give_image_with_grant(node, WITH_SECRET)
+    for repository in "shared.test/web", "strict.test/web":
+        node.store_image(build_image([repository.encode()]), repository)
+
+    private = node.store_image(OTHER_IMAGE)
+
+    assert node.grants.images_without_grant() == [private]

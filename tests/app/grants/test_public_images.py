@@ -1,0 +1,381 @@
+"""Tests for `PublicImages`, which asks a registry for the node's images without a secret: a *check*.
+
+If a check works, the image gets a grant, so that pods without a secret can have it in an outage. The checks must be
+few, or the registry would take them for an attack. Each test begins at midnight, and `registry.checks` lists them all.
+"""
+
+from collections import Counter
+
+import pytest
+
+from app.content.values import Image
+from app.grants.grants import EVERYBODY, NODE
+from app.oci.key import Key
+from lab.fakes.permissive import make_admission
+from lab.images import TestImage, build_image
+from tests.app.grants.granting_cluster import (
+    CHECK_S,
+    DAY_S,
+    IMAGE,
+    OTHER_IMAGE,
+    REPOSITORY,
+    GrantingCluster,
+    GrantingNode,
+    key_of,
+)
+from tests.app.outages.fake_containerd import Reply
+
+KEY = key_of(IMAGE)
+WITH_HEADER = 'server = "https://a.test"\nheader = {X-Token = "blue"}\n[host."https://a.test".header]\nX-Token = "blue"'
+WITH_CERTIFICATE = 'server = "https://a.test"\nclient = "n.pem"\n[host."https://a.test"]\nclient = "n.pem"'
+#: A cache that gets a header, and behind it the registry, which gets none.
+CACHE_WITH_HEADER = '[host."https://cache.test".header]\nX-Token = "blue"'
+#: Long enough for all checks that are due in a cluster of up to 50 nodes.
+SETTLED_S = 120.0
+
+
+def _add_holders(cluster: GrantingCluster, count: int, *images: TestImage, **options: object) -> list[GrantingNode]:
+    """Add nodes that have had these images before the install, and start their checks at the same moment."""
+    holders = [cluster.add_node(**options) for _ in range(count)]
+    for holder in holders:
+        holder.grants.stop()  # its poll would only make a simulated day slow
+        for image in images:
+            holder.store_image(image)
+        holder.public_images.start()
+    return holders
+
+
+def _images(count: int) -> list[TestImage]:
+    return [build_image([f"layer {number}".encode()]) for number in range(count)]
+
+
+def _checked_images(cluster: GrantingCluster) -> list[Key]:
+    return [check.image for check in cluster.registry.checks]
+
+
+# -- what a check earns --
+
+
+@pytest.mark.parametrize("reply", list(Reply))
+def test_only_a_check_that_gets_the_digest_earns_a_grant(cluster: GrantingCluster, reply: Reply) -> None:
+    cluster.registry.reply = reply
+    (holder,) = _add_holders(cluster, 1, IMAGE)
+
+    cluster.pass_time(SETTLED_S)
+
+    assert _checked_images(cluster) == [KEY]  # by its digest, since the tag may have moved to a public image
+    assert holder.grants.own_grantees(KEY) == ({EVERYBODY} if reply is Reply.DIGEST else set())
+
+
+@pytest.mark.parametrize("hosts_toml", [WITH_HEADER, WITH_CERTIFICATE], ids=["header", "client certificate"])
+def test_a_check_with_a_credential_of_the_node_earns_a_grant_only_for_its_pool(
+    cluster: GrantingCluster, hosts_toml: str
+) -> None:
+    (holder,) = _add_holders(cluster, 1, IMAGE, hosts_toml=hosts_toml)
+
+    cluster.pass_time(3 * DAY_S)
+
+    assert holder.grants.own_grantees(KEY) == {NODE}
+    assert len(cluster.registry.checks) == 1  # no later check could show more
+
+
+@pytest.mark.parametrize(
+    ("reply_without_credential", "grantee"),
+    [pytest.param(Reply.DIGEST, EVERYBODY, id="public"), pytest.param(Reply.HTTP_401, NODE, id="private")],
+)
+def test_a_host_that_gets_no_credential_is_asked_first(
+    cluster: GrantingCluster, reply_without_credential: Reply, grantee: str
+) -> None:
+    cluster.registry.reply = reply_without_credential
+    (holder,) = _add_holders(cluster, 1, IMAGE, hosts_toml=CACHE_WITH_HEADER)
+
+    cluster.pass_time(SETTLED_S)
+
+    assert holder.grants.own_grantees(KEY) == {grantee}
+
+
+def test_the_refusal_of_a_host_without_a_credential_does_not_pause_one_with_it(cluster: GrantingCluster) -> None:
+    blue, green = (
+        _add_holders(cluster, 1, *_images(3), hosts_toml=CACHE_WITH_HEADER, pool=pool)[0] for pool in ("blue", "green")
+    )
+
+    cluster.pass_time(SETTLED_S)
+
+    assert blue.grants.images_without_grant() == []
+    assert green.grants.images_without_grant() == []
+    assert sum(not check.has_credential for check in cluster.registry.checks) <= 2  # one for each node
+
+
+def test_a_node_of_another_pool_does_not_copy_the_grant_of_a_pool(cluster: GrantingCluster) -> None:
+    _add_holders(cluster, 1, IMAGE, hosts_toml=WITH_HEADER, pool="blue")
+    cluster.pass_time(SETTLED_S)
+    cluster.registry.accepts_credentials = False
+
+    (same_pool,) = _add_holders(cluster, 1, IMAGE, hosts_toml=WITH_HEADER, pool="blue")
+    (other_pool,) = _add_holders(cluster, 1, IMAGE, hosts_toml=WITH_HEADER, pool="green")
+    cluster.pass_time(SETTLED_S)
+
+    assert same_pool.grants.own_grantees(KEY) == {NODE}
+    assert other_pool.grants.own_grantees(KEY) == set()
+
+
+def test_the_refusal_of_one_pool_does_not_pause_the_checks_of_another(cluster: GrantingCluster) -> None:
+    cluster.registry.accepts_credentials = False
+    _add_holders(cluster, 1, IMAGE, hosts_toml=WITH_HEADER, pool="green")
+    cluster.pass_time(SETTLED_S)
+    cluster.registry.accepts_credentials = True
+
+    (holder,) = _add_holders(cluster, 1, IMAGE, hosts_toml=WITH_HEADER, pool="blue")
+    cluster.pass_time(SETTLED_S)
+
+    assert holder.grants.own_grantees(KEY) == {NODE}
+
+
+# -- public images take few checks --
+
+
+def test_many_holders_make_about_two_checks_for_each_public_image(cluster: GrantingCluster) -> None:
+    cluster.registry.reply = Reply.DIGEST
+    cluster.gossip_delay_s = 0.5
+    images = _images(8)
+    holders = _add_holders(cluster, 25, *images)
+
+    cluster.pass_time(SETTLED_S)
+
+    assert len(cluster.registry.checks) <= 2.5 * len(images)
+    for holder in holders:  # each has a copy of the grant, since the node that has checked may go
+        assert holder.grants.images_without_grant() == []
+
+
+def test_an_image_with_a_grant_is_not_checked_again_after_a_restart(cluster: GrantingCluster) -> None:
+    cluster.registry.reply = Reply.DIGEST
+    (holder,) = _add_holders(cluster, 1, IMAGE)
+    cluster.pass_time(SETTLED_S)
+
+    holder.restart_mirror()
+    holder.public_images.start()
+    holder.store_image(IMAGE)
+    cluster.pass_time(SETTLED_S)
+
+    assert len(cluster.registry.checks) == 1
+
+
+def test_a_false_match_of_a_filter_makes_no_image_public(cluster: GrantingCluster) -> None:
+    cluster.add_node().matches_everything = True
+    (holder,) = _add_holders(cluster, 1, IMAGE)
+
+    cluster.pass_time(SETTLED_S)
+
+    assert holder.grants.own_grantees(KEY) == set()
+    assert len(cluster.registry.checks) == 1  # nor does the match count as a pause
+
+
+# -- private repositories get few refusals --
+
+
+@pytest.mark.parametrize(
+    "refusal", [pytest.param(Reply.HTTP_401, id="401"), pytest.param(Reply.HTTP_404, id="hidden behind a 404")]
+)
+def test_a_private_repository_gets_a_few_checks_a_day_from_the_whole_cluster(
+    cluster: GrantingCluster, refusal: Reply
+) -> None:
+    cluster.registry.reply = refusal
+    cluster.gossip_delay_s = 0.5
+    _add_holders(cluster, 15, *_images(20))
+
+    cluster.pass_time(3 * DAY_S - 60)
+
+    checks_by_day = Counter(check.at // DAY_S for check in cluster.registry.checks)
+    assert len(checks_by_day) == 3
+    assert max(checks_by_day.values()) <= 5, checks_by_day
+
+
+def test_new_images_of_a_private_repository_cause_no_further_check(cluster: GrantingCluster) -> None:
+    holders = _add_holders(cluster, 5)
+
+    for holder, image in zip(holders, _images(5), strict=True):
+        holder.store_image(image, is_first_holder=True)
+        cluster.pass_time(3600)
+
+    assert len(cluster.registry.checks) == 1
+
+
+def test_a_refusal_does_not_pause_other_repositories(cluster: GrantingCluster) -> None:
+    (holder,) = _add_holders(cluster, 1, IMAGE)
+    cluster.pass_time(SETTLED_S)
+    cluster.registry.reply = Reply.DIGEST
+
+    public = holder.store_image(OTHER_IMAGE, "a.test/library/redis")
+    cluster.pass_time(SETTLED_S)
+
+    assert holder.grants.own_grantees(public) == {EVERYBODY}
+
+
+@pytest.mark.parametrize(
+    ("first_reply", "pause_s"),
+    [
+        pytest.param(Reply.HTTP_401, DAY_S, id="it was private"),
+        pytest.param(Reply.HTTP_502, 15 * 60, id="the registry was down"),
+        pytest.param(Reply.HTTP_429, 15 * 60, id="the registry has limited the rate"),
+    ],
+)
+def test_an_image_is_checked_again_when_the_pause_ends(
+    cluster: GrantingCluster, first_reply: Reply, pause_s: float
+) -> None:
+    cluster.registry.reply = first_reply
+    (holder,) = _add_holders(cluster, 1, IMAGE)
+    cluster.pass_time(SETTLED_S)
+    cluster.registry.reply = Reply.DIGEST
+
+    cluster.pass_time(pause_s - 2 * SETTLED_S)
+    assert len(cluster.registry.checks) == 1
+    (pause,) = holder.filter.keys
+
+    cluster.pass_time(2 * SETTLED_S)
+    assert holder.grants.own_grantees(KEY) == {EVERYBODY}
+    assert pause not in holder.filter.keys
+
+
+# -- digests that the registry has deleted --
+
+
+def test_a_deleted_digest_does_not_hold_up_the_new_images_of_a_public_repository(cluster: GrantingCluster) -> None:
+    public, deleted, new = _images(3)
+    cluster.registry.reply = Reply.DIGEST
+    cluster.registry.replies[key_of(deleted)] = Reply.HTTP_404
+    (holder,) = _add_holders(cluster, 1, public)
+    cluster.pass_time(SETTLED_S)
+    holder.store_image(deleted)
+    cluster.pass_time(SETTLED_S)
+
+    holder.store_image(new)
+    cluster.pass_time(SETTLED_S)
+
+    assert holder.grants.images_without_grant() == [key_of(deleted)]
+    assert _checked_images(cluster).count(key_of(deleted)) == 1
+
+
+def test_deleted_digests_from_before_the_install_do_not_hold_up_the_current_image(cluster: GrantingCluster) -> None:
+    *deleted, current = _images(6)
+    cluster.registry.reply = Reply.HTTP_404
+    cluster.registry.replies[key_of(current)] = Reply.DIGEST
+    holders = [cluster.add_node() for _ in range(3)]
+    for image in (*deleted, current):
+        cluster.pass_time(1)
+        for holder in holders:
+            holder.store_image(image)
+
+    for holder in holders:
+        holder.public_images.start()
+    cluster.pass_time(SETTLED_S)
+
+    assert [holder.grants.own_grantees(key_of(current)) for holder in holders] == [{EVERYBODY}] * 3
+
+
+def test_a_deleted_digest_on_one_node_does_not_hold_up_the_public_images_of_others(cluster: GrantingCluster) -> None:
+    """The node with the deleted digest has no other image of the repository, so to it the repository looks private."""
+    public, deleted, new = _images(3)
+    cluster.registry.reply = Reply.DIGEST
+    cluster.registry.replies[key_of(deleted)] = Reply.HTTP_404
+    for image in public, deleted:
+        _add_holders(cluster, 1, image)
+        cluster.pass_time(SETTLED_S)
+
+    (holder,) = _add_holders(cluster, 1, new)
+    cluster.pass_time(SETTLED_S)
+
+    assert holder.grants.own_grantees(key_of(new)) == {EVERYBODY}
+
+
+# -- new images come first, since the next pods will need them --
+
+
+def test_the_first_holder_of_an_image_checks_it_at_once(cluster: GrantingCluster) -> None:
+    cluster.registry.reply = Reply.DIGEST
+    holder, *_others = _add_holders(cluster, 50)
+
+    holder.store_image(IMAGE, is_first_holder=True)
+    cluster.pass_time(CHECK_S + 0.1)
+
+    assert holder.grants.own_grantees(KEY) == {EVERYBODY}
+
+
+def test_a_new_image_is_checked_before_the_old_ones_that_are_due(cluster: GrantingCluster) -> None:
+    cluster.registry.reply = Reply.DIGEST
+    (holder,) = _add_holders(cluster, 1)
+    old_images = [holder.store_image(IMAGE, f"a.test/old-{number}") for number in range(100)]
+    cluster.pass_time(2)
+
+    new = holder.store_image(OTHER_IMAGE, is_first_holder=True)
+    cluster.pass_time(2 * CHECK_S + 0.1)  # it waits for one running check
+
+    assert holder.grants.own_grantees(new) == {EVERYBODY}
+    assert len(holder.grants.images_without_grant()) > len(old_images) / 2
+
+
+# -- containerd 1, which can't make such a check --
+
+
+def test_containerd_1_earns_no_grant_and_is_asked_ever_more_rarely(cluster: GrantingCluster) -> None:
+    cluster.registry.reply = Reply.DIGEST
+    (holder,) = _add_holders(cluster, 1, IMAGE, containerd_major=1)
+
+    cluster.pass_time(DAY_S)
+
+    assert holder.grants.own_grantees(KEY) == set()
+    assert 0 < holder.impossible_checks < 20
+
+
+def test_containerd_1_pauses_no_other_node_and_copies_its_grant(cluster: GrantingCluster) -> None:
+    cluster.registry.reply = Reply.DIGEST
+    (old,) = _add_holders(cluster, 1, IMAGE, containerd_major=1)
+    cluster.pass_time(10)
+
+    _add_holders(cluster, 1, IMAGE)
+    cluster.pass_time(SETTLED_S)
+
+    assert old.grants.own_grantees(KEY) == {EVERYBODY}
+
+
+# -- images that are not checked --
+
+
+def test_an_image_that_is_removed_is_not_checked_any_more(cluster: GrantingCluster) -> None:
+    (holder,) = _add_holders(cluster, 1, IMAGE)
+    cluster.pass_time(SETTLED_S)
+
+    holder.remove_name(KEY)
+    cluster.pass_time(3 * DAY_S)
+
+    assert len(cluster.registry.checks) == 1
+
+
+@pytest.mark.parametrize("repository", ["localhost:5000/web", "strict.test/web"])
+def test_an_image_that_the_cluster_never_resolves_is_not_checked(cluster: GrantingCluster, repository: str) -> None:
+    (holder,) = _add_holders(cluster, 1, admission=make_admission(strict=("strict.test/",)))
+
+    holder.store_image(IMAGE, repository)
+    cluster.pass_time(SETTLED_S)
+
+    assert cluster.registry.checks == []
+
+
+def test_an_image_that_needs_no_grant_is_not_checked(cluster: GrantingCluster) -> None:
+    (holder,) = _add_holders(cluster, 1, shared_prefixes=("shared.test/",))
+
+    holder.store_image(IMAGE, "shared.test/web")
+    cluster.pass_time(SETTLED_S)
+
+    assert cluster.registry.checks == []
+
+
+def test_a_registry_does_not_learn_the_name_of_an_imported_image(cluster: GrantingCluster) -> None:
+    (holder,) = _add_holders(cluster, 1)
+    holder.store.put_blob(IMAGE.top.content, sources=())
+
+    holder.store.inventory.put_image(Image(f"{REPOSITORY}:v1", IMAGE.target, cluster.wall_clock(), is_imported=True))
+    holder.store.report_changes()
+    cluster.pass_time(SETTLED_S)
+
+    assert holder.grants.images_without_grant() == [KEY]
+    assert cluster.registry.checks == []

@@ -1,0 +1,171 @@
+"""Tests for which manifests the registry must send itself, although a node has them.
+
+A registry may refuse a manifest after it has accepted the pull's HEAD, so it normally gets each manifest's GET. But if
+the cluster has resolved the name, as in an outage, it *opens* that image's manifests, and the mirror serves them.
+"""
+
+from dataclasses import replace
+
+import pytest
+
+from app.names.decision import TagAction
+from app.oci.entry import Entry
+from app.oci.key import Key, parse_image_name
+from app.source import Kind, Query
+from lab.images import TestImage, build_index
+from tests.app.names.pulling_node import AMD64, ARM64, INDEX
+from tests.app.names.resolving_node import (
+    NEW_IMAGE,
+    MakeNode,
+    ResolvingNode,
+    content_at_holder,
+    latest_at_holder,
+)
+
+NAME = parse_image_name("a.test/shop/web:v1")
+NESTED_INDEX = build_index({"linux/amd64": INDEX})
+#: Longer than a manifest stays open without a running pull.
+LONG_WAIT_S = 600.0
+
+
+def _manifest(image: TestImage, name: Key = NAME) -> Key:
+    return replace(name, reference=image.digest)
+
+
+def _begin_pull_that_the_cluster_resolves(node: ResolvingNode, image: TestImage) -> None:
+    node.create_lease(keeps_running=True)
+    node.pulls.record_request(Query(Kind.MANIFEST, NAME, begins_pull=True, entry=Entry.LAST))
+    node.rule.record_resolution(NAME, TagAction.RESOLVE_OUTAGE, latest_at_holder(image))
+
+
+# -- while the registry works --
+
+
+@pytest.mark.parametrize(
+    ("name", "is_only_host", "needs_registry"),
+    [
+        pytest.param("a.test/shop/web:v1", True, True, id="a usual registry"),
+        pytest.param("docker.io/library/redis:7", True, False, id="Docker Hub, which counts each GET"),
+        pytest.param("docker.io/library/redis:7", False, True, id="Docker Hub behind a cache"),
+    ],
+)
+def test_a_registry_gets_the_download_of_a_manifest_unless_it_is_docker_hub(
+    make_node: MakeNode, name: str, is_only_host: bool, needs_registry: bool
+) -> None:
+    node = make_node()
+    node.upstream.is_only_host = is_only_host
+
+    assert node.rule.needs_registry(_manifest(AMD64, parse_image_name(name))) is needs_registry
+
+
+@pytest.mark.parametrize(
+    ("options", "needs_registry"),
+    [
+        pytest.param({"immutable": "@"}, False, id="immutable digests"),
+        pytest.param({"is_air_gap": True}, False, id="an air gap"),
+        pytest.param({"immutable": "[0-9a-f]{40}$"}, True, id="immutable commit hashes"),
+        pytest.param({"stale": "."}, True, id="stale tags"),
+        pytest.param({"shared_prefixes": ("",)}, True, id="shared registries, which count only in an outage"),
+    ],
+)
+def test_only_immutable_digests_and_air_gaps_spare_the_registry_all_manifests(
+    make_node: MakeNode, options: dict[str, object], needs_registry: bool
+) -> None:
+    assert make_node(**options).rule.needs_registry(_manifest(AMD64)) is needs_registry
+
+
+def test_an_index_that_the_mirror_serves_opens_nothing_unless_it_is_open_itself(make_node: MakeNode) -> None:
+    node = make_node()
+
+    node.rule.record_manifest(_manifest(INDEX), content_at_holder(INDEX))
+
+    assert node.rule.needs_registry(_manifest(AMD64))
+
+
+# -- what a resolution by the cluster opens --
+
+
+@pytest.mark.parametrize(
+    ("manifest", "is_open"),
+    [
+        pytest.param(_manifest(INDEX), True, id="the index"),
+        pytest.param(_manifest(AMD64), True, id="its first manifest"),
+        pytest.param(_manifest(ARM64), True, id="its second manifest"),
+        pytest.param(_manifest(NEW_IMAGE), False, id="another image of the repository"),
+        pytest.param(_manifest(AMD64, replace(NAME, repository="shop/admin")), False, id="another repository"),
+        pytest.param(_manifest(AMD64, replace(NAME, registry="a.test:5000")), False, id="another port"),
+    ],
+)
+def test_the_cluster_opens_only_the_image_that_it_has_chosen(make_node: MakeNode, manifest: Key, is_open: bool) -> None:
+    node = make_node()
+
+    _begin_pull_that_the_cluster_resolves(node, INDEX)
+
+    assert node.rule.needs_registry(manifest) is not is_open
+
+
+def test_the_manifests_of_an_index_in_the_nodes_own_store_are_opened(make_node: MakeNode) -> None:
+    """containerd does not request an index that the node has."""
+    node = make_node()
+    node.store.put_blob(INDEX.top.content)
+    from_peer = latest_at_holder(INDEX)
+    own = replace(from_peer, content=replace(from_peer.content, manifest=b""))
+
+    node.rule.record_resolution(NAME, TagAction.RESOLVE_OUTAGE, own)
+
+    assert not node.rule.needs_registry(_manifest(AMD64))
+
+
+def test_the_manifests_of_a_nested_index_are_opened_when_the_mirror_serves_it(make_node: MakeNode) -> None:
+    node = make_node()
+    _begin_pull_that_the_cluster_resolves(node, NESTED_INDEX)
+    assert not node.rule.needs_registry(_manifest(INDEX))
+
+    node.rule.record_manifest(_manifest(INDEX), content_at_holder(INDEX))
+
+    assert not node.rule.needs_registry(_manifest(AMD64))
+
+
+# -- how long they stay open --
+
+
+def test_a_manifest_stays_open_while_its_pull_waits_for_a_download_slot(make_node: MakeNode) -> None:
+    node = make_node()
+    _begin_pull_that_the_cluster_resolves(node, INDEX)
+
+    node.pass_time(LONG_WAIT_S)
+
+    assert not node.rule.needs_registry(_manifest(AMD64))
+
+
+def test_a_waiting_pull_keeps_its_manifest_when_the_next_one_gets_another_image(make_node: MakeNode) -> None:
+    node = make_node()
+    _begin_pull_that_the_cluster_resolves(node, INDEX)
+    node.pass_time(LONG_WAIT_S)
+
+    _begin_pull_that_the_cluster_resolves(node, NEW_IMAGE)
+
+    assert not node.rule.needs_registry(_manifest(AMD64))
+    assert not node.rule.needs_registry(_manifest(NEW_IMAGE))
+
+
+def test_the_registry_gets_the_manifests_again_after_the_pull_has_ended(make_node: MakeNode) -> None:
+    node = make_node()
+    _begin_pull_that_the_cluster_resolves(node, INDEX)
+    node.end_all_pulls()
+    node.pass_time(LONG_WAIT_S)
+
+    node.begin_pull(NAME, keeps_running=True)  # the registry resolves this one
+
+    assert node.rule.needs_registry(_manifest(AMD64))
+
+
+def test_a_later_resolution_does_not_open_the_image_of_an_ended_pull_again(make_node: MakeNode) -> None:
+    node = make_node()
+    _begin_pull_that_the_cluster_resolves(node, INDEX)
+    node.end_all_pulls()
+    node.pass_time(LONG_WAIT_S)
+
+    _begin_pull_that_the_cluster_resolves(node, NEW_IMAGE)
+
+    assert node.rule.needs_registry(_manifest(AMD64))

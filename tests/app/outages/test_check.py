@@ -1,0 +1,145 @@
+"""Tests for `RegistryChecker`, which finds out whether a registry works by letting containerd ask it for an image.
+
+A hosts.toml may list a cache before the registry. The checker then makes one *transfer* for each of the two hosts: a
+request through containerd 2 that resolves the image's name at that host, and downloads nothing. It combines the two
+replies into one result, such as `GOT_DIGEST` or `GOT_5XX`.
+
+While a registry fails, pods may get outdated images from other nodes. So a doubtful check must not count as a failure.
+
+`test_check_fallback.py` has the checks that can't use a transfer, and `test_check_secrets.py` those with a pull secret.
+"""
+
+from pathlib import Path
+
+import pytest
+
+from app.access.access import bearer_header
+from app.hosts.files import HostsFiles
+from app.hosts.lookup import read_routes
+from app.hosts.mirrors import Mirrors
+from app.hosts.registries import Registry
+from app.hosts.routes import Routes
+from app.outages.check import RegistryChecker
+from app.outages.result import CheckResult
+from lab.fakes.store import FakeStore
+from lab.fakes.upstream import MIRROR_ADDRESS
+from tests.app.outages.check_results import (
+    GOT_5XX,
+    GOT_401,
+    GOT_404,
+    GOT_429,
+    GOT_DIGEST,
+    GOT_NO_CONNECTION,
+    NO_RESULT,
+    TIMED_OUT,
+)
+from tests.app.outages.checking_node import ONLY_REGISTRY, WITH_CACHE, CheckingNode
+from tests.app.outages.fake_containerd import CACHE_API, REGISTRY_API, SECRET, TAG, Reply
+
+# -- which hosts are asked, and whose reply counts --
+
+
+def _check_cache_and_registry(certs_dir: Path, *, cache: Reply, registry: Reply) -> CheckResult:
+    node = CheckingNode(certs_dir, WITH_CACHE)
+    node.containerd.replies_for_tag = {CACHE_API: cache, REGISTRY_API: registry}
+    return node.check()
+
+
+@pytest.mark.parametrize(("cache", "registry"), [(Reply.DIGEST, Reply.HTTP_502), (Reply.HTTP_401, Reply.DIGEST)])
+def test_a_digest_from_either_host_wins(tmp_path: Path, cache: Reply, registry: Reply) -> None:
+    assert _check_cache_and_registry(tmp_path, cache=cache, registry=registry) is GOT_DIGEST
+
+
+@pytest.mark.parametrize(("cache", "registry"), [(Reply.HTTP_401, Reply.HTTP_502), (Reply.HTTP_502, Reply.HTTP_401)])
+def test_a_401_from_either_host_wins_over_a_502(tmp_path: Path, cache: Reply, registry: Reply) -> None:
+    """The host that responds 401 may still serve a pod that has the right secret."""
+    assert _check_cache_and_registry(tmp_path, cache=cache, registry=registry) is GOT_401
+
+
+@pytest.mark.parametrize(
+    ("cache", "registry", "result"),
+    [
+        (Reply.HTTP_404, Reply.HTTP_502, GOT_5XX),
+        (Reply.HTTP_502, Reply.HTTP_502, GOT_5XX),
+        (Reply.HTTP_502, Reply.HTTP_404, GOT_404),
+    ],
+)
+def test_between_a_404_and_a_502_the_status_of_the_registry_decides(
+    tmp_path: Path, cache: Reply, registry: Reply, result: CheckResult
+) -> None:
+    assert _check_cache_and_registry(tmp_path, cache=cache, registry=registry) is result
+
+
+@pytest.mark.parametrize(
+    ("cache", "result"),
+    [
+        (Reply.HTTP_404, GOT_404),
+        (Reply.HTTP_429, GOT_429),
+        (Reply.HTTP_502, GOT_5XX),
+        (Reply.NO_CONNECTION, GOT_NO_CONNECTION),
+    ],
+)
+def test_the_cache_decides_if_the_registry_is_unreachable(tmp_path: Path, cache: Reply, result: CheckResult) -> None:
+    """A firewall may block the registry on purpose, so that all pulls use the cache."""
+    assert _check_cache_and_registry(tmp_path, cache=cache, registry=Reply.NO_CONNECTION) is result
+
+
+def test_the_server_in_hosts_toml_replaces_the_host_in_the_image_name(tmp_path: Path) -> None:
+    node = CheckingNode(tmp_path, f'server = "{CACHE_API}"\n{ONLY_REGISTRY}')
+    node.containerd.replies_for_tag[CACHE_API] = Reply.HTTP_502
+
+    assert node.check(secret=SECRET) is GOT_5XX
+
+    assert node.containerd.transfers == [(CACHE_API, SECRET)]
+    assert node.containerd.pulls == []  # the checker has not fallen back to an ordinary pull
+    assert node.checker.find_problem(containerd_major=2) is None  # no warning for `rykte doctor`
+
+
+# -- errors that the registry may not have caused --
+
+
+@pytest.mark.parametrize(
+    ("reply_for_random_name", "result"),
+    [
+        pytest.param(Reply.CHECK_TIMED_OUT, TIMED_OUT, id="the registry hangs"),
+        pytest.param(Reply.HTTP_404, NO_RESULT, id="only the verifier hangs"),
+    ],
+)
+def test_a_timeout_counts_only_if_a_random_name_times_out_too(
+    tmp_path: Path, reply_for_random_name: Reply, result: CheckResult
+) -> None:
+    """containerd passes a resolved image to the node's image verifier, a plugin that can hang too.
+
+    A random name resolves to nothing, so its transfer never reaches the verifier, and depends only on the registry.
+    """
+    node = CheckingNode(tmp_path)
+    node.containerd.replies_for_tag[REGISTRY_API] = Reply.CHECK_TIMED_OUT
+    node.containerd.reply_for_random_name = reply_for_random_name
+
+    assert node.check() is result
+
+
+def test_an_error_of_the_dead_end_is_not_blamed_on_the_registry(tmp_path: Path) -> None:
+    """To keep a transfer from going on to other hosts, its settings end with a closed port, the "dead end"."""
+    node = CheckingNode(tmp_path)
+    node.containerd.replies_for_tag[REGISTRY_API] = Reply.NO_CONNECTION_TO_DEAD_END
+
+    assert node.check() is NO_RESULT
+
+
+# -- air gaps: in a cluster without a registry (`upstream=False`), there is nothing to check --
+
+
+@pytest.mark.parametrize("token", ["", bearer_header(b"key")], ids=["open mirror", "with a token"])
+@pytest.mark.parametrize("further_mirrors", [(), ("https://cache.test",)], ids=["alone", "before a cache"])
+@pytest.mark.parametrize("directory", ["_default", "a.test"])
+@pytest.mark.parametrize("has_upstream", [False, True], ids=["air gap", "with a registry"])
+def test_the_checker_recognizes_an_air_gap_in_every_kind_of_hosts_toml(
+    tmp_path: Path, token: str, further_mirrors: tuple[str, ...], directory: str, has_upstream: bool
+) -> None:
+    mirrors = Mirrors((f"http://{MIRROR_ADDRESS}", *further_mirrors), upstream=has_upstream, token=token)
+    HostsFiles(tmp_path).add([Registry.parse(directory)], mirrors, with_checks=True)
+
+    checker = RegistryChecker(FakeStore(), lambda: Routes(str(tmp_path), read_routes(tmp_path)))
+
+    assert checker.has_registry(TAG) is has_upstream

@@ -1,0 +1,1 @@
+from tests.app.names.resolving_node import make_node as make_node
