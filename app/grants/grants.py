@@ -20,27 +20,26 @@ Peers find a grant as a claim (`claims.py`).
 Each `image` here is a `Key` with a digest.
 """
 
-import hashlib
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from app.background import BackgroundTask, in_turns
 from app.content.store import ContentStore
-from app.content.values import Image, PullSecret
+from app.content.values import Image
 from app.grants.claims import Claims
+from app.grants.grantees import EVERYBODY, NODE, Grantee, grantee_of_hash, parse_grantee, short_hash
 from app.hosts.exchange import GRANTS_FILE, POOL_FILE, load_kubelet_grants, load_pool
-from app.hosts.kubelet import KubeletGrant, hash_secret
+from app.hosts.kubelet import KubeletGrant
 from app.hosts.watch import read_change_time
 from app.limited_dict import LimitedDict
 from app.oci.admission import Admission
-from app.oci.key import Digest, Key, canonical_registry, is_local_registry
+from app.oci.key import Digest, Key, is_local_registry
 
-EVERYBODY = "everybody"
-NODE = "node"
-#: In place of a grantee: the cluster has given this node the image for its pool, so no secret in its record counts.
-_UNPROVED_SECRETS = "unproved"
+#: This label is no grant. It says that the cluster has given this node the image for its pool, so that no secret in the
+#: kubelet's record counts.
+_UNPROVED_SECRETS_LABEL = "unproved"
 
 #: How often to look whether the kubelet's records, the pool or the cluster's keys have changed.
 _POLL_INTERVAL_S = 2.0
@@ -48,28 +47,14 @@ _POLL_INTERVAL_S = 2.0
 _MAX_AWAITED_IMAGES = 1024
 
 
-def grantee_of(secret: PullSecret, image: Key) -> str:
-    """Return the grantee of the pods with this secret, which must not be empty."""
-    return _grantee_of_hash(hash_secret(secret.username, secret.password or secret.identity_token), image)
-
-
-def _grantee_of_hash(secret_hash: str, image: Key) -> str:
-    # With the repository in it, the labels don't show which repositories have the same secret.
-    return _short_hash(f"{image.repository_name} {secret_hash}")
-
-
 def _label_prefix(image: Key) -> str:
     """Return what a grant's label has before its grantee. One manifest can be in several repositories."""
-    return f"{_short_hash(image.repository_name)}."
+    return f"{short_hash(image.repository_name)}."
 
 
 def _claim_of_public_repository(repository_name: str) -> str:
     """Return the claim that some image of the repository is public. It is no grant, and opens no image."""
     return f"public {repository_name}"
-
-
-def _short_hash(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()[:32]
 
 
 @dataclass(eq=False)
@@ -79,8 +64,6 @@ class Grants:
     store: ContentStore
     claims: Claims
     admission: Admission
-    #: The beginnings of the names that `--shared-registry` opens, such as `registry.example:5000/team/`.
-    shared_prefixes: tuple[str, ...]
     exchange_dir: Path | None
 
     def __post_init__(self) -> None:
@@ -89,6 +72,7 @@ class Grants:
         self.pool: str | None = None if self.exchange_dir else ""
         #: The kubelet's grants, by the digest of their image's config.
         self._recorded: dict[str, list[KubeletGrant]] = {}
+        #: The labels that wait for their image, without their prefix.
         self._unsaved: LimitedDict[Key, set[str]] = LimitedDict(_MAX_AWAITED_IMAGES)
         self._polled_state: object = None
         self._task = BackgroundTask("reading grants", self._poll, retry_s=_POLL_INTERVAL_S)
@@ -101,15 +85,11 @@ class Grants:
 
     # -- questions --
 
-    def is_shared(self, name: Key) -> bool:
-        """Return whether the operator lets every pod have this repository's images, so that they need no grant."""
-        return f"{canonical_registry(name.registry)}/{name.repository}/".startswith(self.shared_prefixes)
-
     def is_advertised(self, image: Key) -> bool:
         """Return whether peers may learn the image's grants. Each node may have another registry on localhost."""
         return not is_local_registry(image.registry) and self.admission.exclusion_reason(image, True) is None
 
-    def find(self, image: Key, grantees: Sequence[str]) -> str | None:
+    def find(self, image: Key, grantees: Sequence[Grantee]) -> Grantee | None:
         """Return one of these grantees for which this node or a peer has a grant, or None. May wait for peers."""
         own_grantees = self.own_grantees(image)
         if grantee := next((grantee for grantee in grantees if grantee in own_grantees), None):
@@ -121,21 +101,27 @@ class Grants:
         claim = self.claims.find(list(grantees_by_claim))
         return None if claim is None else grantees_by_claim[claim]
 
-    def own_grantees(self, image: Key) -> set[str]:
+    def own_grantees(self, image: Key) -> set[Grantee]:
         """Return the grantees of this node's own grants for the image."""
         assert isinstance(image.reference, Digest)
-        content = self.store.contents.get(image.reference)
-        if content is None:
+        if image.reference not in self.store.contents:
             return set()
 
-        prefix = _label_prefix(image)
-        labelled = {grant.removeprefix(prefix) for grant in content.grants if grant.startswith(prefix)}
+        labels = self._labels_of(image)
+        labelled = {grantee for label in labels if (grantee := parse_grantee(label))}
         recorded = set(self._recorded_grantees(image, image.reference))
-        if _UNPROVED_SECRETS in labelled:
+        if _UNPROVED_SECRETS_LABEL in labels:
             recorded &= {NODE}
-        return (labelled - {_UNPROVED_SECRETS}) | recorded
+        return labelled | recorded
 
-    def _recorded_grantees(self, image: Key, target: Digest) -> Iterator[str]:
+    def _labels_of(self, image: Key) -> set[str]:
+        """Return the image's labels in its repository, without their prefix."""
+        assert isinstance(image.reference, Digest)
+        content = self.store.contents.get(image.reference)
+        prefix = _label_prefix(image)
+        return {label.removeprefix(prefix) for label in (content.grants if content else ()) if label.startswith(prefix)}
+
+    def _recorded_grantees(self, image: Key, target: Digest) -> Iterator[Grantee]:
         tree = self.store.inventory.trees.by_target.get(target)
         if tree is None or not self._recorded:
             return
@@ -143,7 +129,7 @@ class Grants:
         for digest in tree.parts:
             for grant in self._recorded.get(str(digest), ()):
                 if grant.repository_name == image.repository_name:
-                    yield NODE if grant.secret_hash is None else _grantee_of_hash(grant.secret_hash, image)
+                    yield NODE if grant.secret_hash is None else grantee_of_hash(grant.secret_hash, image)
 
     def has_public_image_in(self, repository_name: str) -> bool:
         """Return whether some node has a grant for everybody to an image of the repository. May wait for peers."""
@@ -157,44 +143,35 @@ class Grants:
         return self.claims.find([_claim_of_public_repository(repository_name)]) is not None
 
     def images_without_grant(self) -> list[Key]:
-        """Return the images that need a grant in an outage, and for which this node has none. A peer may have one."""
-        images = (image for image in self._own_images() if self.is_advertised(image) and not self.is_shared(image))
-        return [image for image in images if not self.own_grantees(image)]
+        """Return the images that this node shares, and for which it has no grant. A peer may have one."""
+        return [image for image in self._own_images() if self.is_advertised(image) and not self.own_grantees(image)]
 
     def _own_images(self) -> Iterator[Key]:
         inventory = self.store.inventory
         targets = {image.target.digest for image in inventory.images()}
         return (image for target in in_turns(targets) for image in inventory.images_of(target))
 
-    # -- in an outage --
+    # -- keeping grants. If the node lacks the image, they are saved when containerd has stored it --
 
-    def admit_pod(self, image: Key, ask_for_secret: Callable[[], PullSecret | None]) -> str | None:
-        """Find and keep a grant for a pod on this node. Return None if there is one, and otherwise what is missing.
+    def record(self, image: Key, grantee: Grantee) -> None:
+        """Keep a grant that the registry has given to this node."""
+        self._add_label(image, grantee)
 
-        `ask_for_secret` returns None if we may not ask. May wait for peers, and for the pod's login.
-        """
-        # Try the grants that need no secret first, so that we see a secret only if we must.
-        grantee = self.find(image, (EVERYBODY, NODE))
-        secret = None if grantee else ask_for_secret()
-        if secret is not None and not secret.is_empty:
-            grantee = self.find(image, (grantee_of(secret, image),))
-        if grantee is None:
-            return _describe_missing_grant(secret, is_pool_known=self.pool is not None)
+    def record_copy(self, image: Key, grantee: Grantee) -> None:
+        """Keep a grant that `find` has returned, since the peer that has it may go."""
+        self._add_label(image, grantee)
 
-        # This node is going to be a holder, and the peer may go.
-        self.record(image, grantee)
+    def record_admission(self, image: Key, grantee: Grantee) -> None:
+        """Record that a pod of this node gets the image by a grant from `find`, and not from its registry."""
+        self.record_copy(image, grantee)
 
         # The pod may have a useless secret, which the kubelet is going to record as a valid one. That secret would then
         # open the image in other pools too.
         if grantee == NODE:
-            self.record(image, _UNPROVED_SECRETS)
-        return None
+            self._add_label(image, _UNPROVED_SECRETS_LABEL)
 
-    # -- keeping grants --
-
-    def record(self, image: Key, grantee: str) -> None:
-        """Keep a grant. If the node lacks the image, that happens when containerd has stored it."""
-        self._unsaved[image] = self._unsaved.get(image, set()) | {grantee}
+    def _add_label(self, image: Key, label: str) -> None:
+        self._unsaved[image] = self._unsaved.get(image, set()) | {label}
         self._save(image)
 
     def record_image(self, name: Key, image: Image) -> None:
@@ -204,8 +181,8 @@ class Grants:
     def _save(self, image: Key) -> None:
         assert isinstance(image.reference, Digest)
         if image in self._unsaved and image in self.store.inventory.images_of(image.reference):
-            for grantee in self._unsaved.pop(image):
-                self.store.save_grant(image.reference, _label_prefix(image) + grantee)
+            for label in self._unsaved.pop(image):
+                self.store.save_grant(image.reference, _label_prefix(image) + label)
 
     # -- advertising them --
 
@@ -224,7 +201,7 @@ class Grants:
                 claims[claim] = None if grantee in (EVERYBODY, NODE) else image.fingerprint
         self.claims.replace(digest, claims)
 
-    def _claims_of(self, image: Key, grantees: Sequence[str]) -> Iterator[tuple[str, str]]:
+    def _claims_of(self, image: Key, grantees: Sequence[Grantee]) -> Iterator[tuple[str, Grantee]]:
         """Yield the claim that stands for each grant, with its grantee. `NODE` has none while the pool is unknown."""
         for grantee in grantees:
             if grantee != NODE:
@@ -251,17 +228,3 @@ class Grants:
             self.advertise(target)
         self._polled_state = state
         return _POLL_INTERVAL_S
-
-
-def _describe_missing_grant(secret: PullSecret | None, *, is_pool_known: bool) -> str:
-    """Say which grants were sought in vain. The text is for the pod's events and for `rykte pulls`."""
-    pool = "this node's pool" if is_pool_known else "this node (its pool is not known yet)"
-    if secret is None:
-        rest = "and the mirror may not ask for the pod's pull secret"
-    elif secret.is_unreadable:
-        rest = "and the mirror can't read the pod's pull secret"
-    elif secret.is_empty:
-        rest = "and the pod has no pull secret"
-    else:
-        rest = "nor for the pod's pull secret"
-    return f"no node has confirmed a grant of this image for everybody or for {pool}, {rest}"

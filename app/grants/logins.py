@@ -24,7 +24,8 @@ from dataclasses import dataclass, replace
 
 from app.content.store import ContentStore
 from app.content.values import Image, PullSecret
-from app.grants.grants import NODE, Grants, grantee_of
+from app.grants.grantees import NODE, Grantee, grantee_of
+from app.grants.grants import Grants
 from app.limited_dict import LimitedDict
 from app.oci.key import Digest, Key
 from app.oci.media_types import INDEX_TYPES
@@ -45,7 +46,7 @@ class _ManifestDownload:
     lease: Lease
     #: What the lease held at that moment. Apart from the manifest, that is the index which has led to it, if any.
     held: Collection[Digest]
-    grantee: str
+    grantee: Grantee
     #: When containerd first stored an image with it, and when the oldest pull of the repository began that ran then.
     stored_at: float | None = None
     overlap_began_at: float = 0.0
@@ -62,7 +63,7 @@ class Logins:
 
     def __post_init__(self) -> None:
         #: By the lease's ID. containerd logs in only once in a pull.
-        self._grantees: LimitedDict[str, str] = LimitedDict(MAX_RUNNING_PULLS)
+        self._grantees: LimitedDict[str, Grantee] = LimitedDict(MAX_RUNNING_PULLS)
         self._downloads: LimitedDict[Key, _ManifestDownload] = LimitedDict(MAX_RUNNING_PULLS)
         #: The time and the repository of each pull's first request. The leases can't count them, since they take the
         #: requests of two simultaneous pulls for one.

@@ -25,7 +25,8 @@ from gevent.pool import Pool
 
 from app.background import BackgroundTask
 from app.content.values import Image
-from app.grants.grants import EVERYBODY, NODE, Grants
+from app.grants.grantees import EVERYBODY, NODE, Pods
+from app.grants.grants import Grants
 from app.limited_dict import LimitedDict
 from app.oci.key import Digest, Key
 from app.outages.check import RegistryChecker
@@ -107,7 +108,7 @@ class PublicImages:
 
         key = replace(name, reference=image.target.digest)
         is_known = key in self._candidates.get(key.repository_name, ())
-        if is_known or not self.grants.is_advertised(key) or self.grants.is_shared(key):
+        if is_known or not self.grants.is_advertised(key):
             return
 
         candidate = _Candidate(-image.updated_at, key)
@@ -187,7 +188,7 @@ class PublicImages:
             retry_times.append(retry_at)
         return min(retry_times, default=None)
 
-    def _possible_grantees(self, image: Key) -> list[str]:
+    def _possible_grantees(self, image: Key) -> list[Pods]:
         """Return the grantees that a check of the image's hosts could show, the widest first."""
         # A host that gets a credential of the node can only show that the node's pool may have the image.
         shown = {NODE if host.gets_credential else EVERYBODY for host in self.checker.hosts_of(image)}
@@ -195,7 +196,7 @@ class PublicImages:
         # Without a known host, a peer may still have the grant, and the hosts.toml may come later.
         return [grantee for grantee in (EVERYBODY, NODE) if grantee in shown] or [EVERYBODY]
 
-    def _seek_grant(self, candidate: _Candidate, grantee: str) -> float | None:
+    def _seek_grant(self, candidate: _Candidate, grantee: Pods) -> float | None:
         """Return None if the node has got this grant or a wider one, and otherwise when to try again."""
         image = candidate.image
         sufficient_grantees = list(dict.fromkeys((EVERYBODY, grantee)))
@@ -203,7 +204,7 @@ class PublicImages:
             return None
 
         if peers_grantee := self.grants.find(image, sufficient_grantees):
-            self.grants.record(image, peers_grantee)
+            self.grants.record_copy(image, peers_grantee)
             return None
 
         if pause := self._find_pause(image, grantee):
@@ -216,7 +217,7 @@ class PublicImages:
             return pause.ends_at
         return self._check(candidate, grantee)
 
-    def _check(self, candidate: _Candidate, grantee: str) -> float | None:
+    def _check(self, candidate: _Candidate, grantee: Pods) -> float | None:
         image = candidate.image
         results = self.checker.check_without_secret(image, with_node_credential=grantee == NODE)
         if not results:
@@ -236,7 +237,7 @@ class PublicImages:
 
     # -- pauses --
 
-    def _pause_after(self, image: Key, grantee: str, results: Collection[CheckResult]) -> _CheckPause:
+    def _pause_after(self, image: Key, grantee: Pods, results: Collection[CheckResult]) -> _CheckPause:
         """Return the pause that must follow a check without success."""
         of_image, of_repository, after_failure = self._possible_pauses(image, grantee)
 
@@ -246,7 +247,7 @@ class PublicImages:
             return of_image
         return of_repository if any(result in _LASTING_RESULTS for result in results) else after_failure
 
-    def _find_pause(self, image: Key, grantee: str) -> _CheckPause | None:
+    def _find_pause(self, image: Key, grantee: Pods) -> _CheckPause | None:
         """Return a pause of this node or of a peer that covers the image. May wait for peers."""
         pauses = {pause.claim: pause for pause in self._possible_pauses(image, grantee)}
         for pause in pauses.values():
@@ -259,7 +260,7 @@ class PublicImages:
         self._known_pauses[pauses[claim]] = None
         return pauses[claim]
 
-    def _possible_pauses(self, image: Key, grantee: str) -> Iterator[_CheckPause]:
+    def _possible_pauses(self, image: Key, grantee: Pods) -> Iterator[_CheckPause]:
         """Yield the pauses that would cover the image now: after a refusal of it or its repository, and a failure."""
         # Another pool has other credentials, which the registry may accept.
         asker = f"pool {self.grants.pool}" if grantee == NODE else EVERYBODY

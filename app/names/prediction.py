@@ -6,7 +6,7 @@ It follows an imagined request through the rules that a pull follows, and only p
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
-from app.grants.grants import EVERYBODY, NODE
+from app.grants.grantees import EVERYBODY, NODE
 from app.names.decision import CheckFacts, TagAction, TagRequest, TagSetting, decide_after_check, decide_on_arrival
 from app.names.rule import TagRule
 from app.oci.entry import Entry
@@ -114,7 +114,7 @@ class PullPredictor:
         if self.refusal is not None:
             return OutagePrediction("nobody", f"no pod could pull it, since {self.refusal}")
         if not self.rule.needs_grant(self.name):
-            option = "--shared-registry" if self.rule.grants.is_shared(self.name) else "--immutable-tags"
+            option = "--shared-registry" if self.rule.is_shared(self.name) else "--immutable-tags"
             return OutagePrediction("everybody", f"every pod could pull it, since {option} covers it")
         return self._predict_by_grants(replace(self.name, reference=self.digest))
 

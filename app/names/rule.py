@@ -22,6 +22,7 @@ import structlog
 from app.content.store import ContentStore
 from app.content.values import Image, NotFound, PullSecret, TagEvent
 from app.directory.service import DirectoryService
+from app.grants.grantees import EVERYBODY, NODE, grantee_of
 from app.grants.grants import Grants
 from app.grants.logins import Logins
 from app.hosts.air_gaps import AirGaps
@@ -38,7 +39,7 @@ from app.names.decision import (
 )
 from app.names.resolutions import ClusterResolutions
 from app.oci.entry import Entry
-from app.oci.key import DOCTOR_REGISTRY, PODMAN_REGISTRY, Digest, Key, Tag, is_local_registry
+from app.oci.key import DOCTOR_REGISTRY, PODMAN_REGISTRY, Digest, Key, Tag, canonical_registry, is_local_registry
 from app.outages.health import ANONYMOUS, RegistryHealth
 from app.outages.registries import Registries, secret_id_of
 from app.outages.result import UNKNOWN, CheckReport, CheckResult
@@ -128,6 +129,7 @@ class TagRule:
 
     immutable: re.Pattern[str]  # `--immutable-tags`, see `covers`
     stale: re.Pattern[str]  # `--stale-tags`, likewise
+    shared_prefixes: tuple[str, ...]
     air_gaps: AirGaps
     registries: Registries
     watcher: PullWatcher
@@ -265,7 +267,7 @@ class TagRule:
 
     def needs_grant(self, name: Key) -> bool:
         """Return whether the cluster resolves this name only for a pod with a grant, since no option opens it."""
-        return not self.is_immutable(name) and not self.grants.is_shared(name)
+        return not self.is_immutable(name) and not self.is_shared(name)
 
     def find_missing_grant(self, name: Key, digest: Digest, client: SecretSource | None) -> str | None:
         """Return which grant the client's pod lacks for this image of the name, or None if the pod may have it.
@@ -274,7 +276,21 @@ class TagRule:
         """
         if not self.needs_grant(name):
             return None
-        return self.grants.admit_pod(replace(name, reference=digest), partial(self._ask_for_login, client))
+        image = replace(name, reference=digest)
+
+        # Try the grants that need no secret first, so that we see a secret only if we must.
+        grantee = self.grants.find(image, (EVERYBODY, NODE))
+        secret = None if grantee else self._ask_for_login(client)
+        if secret is not None and not secret.is_empty:
+            grantee = self.grants.find(image, (grantee_of(secret, image),))
+        if grantee is None:
+            return _describe_missing_grant(secret, is_pool_known=self.grants.pool is not None)
+        self.grants.record_admission(image, grantee)
+        return None
+
+    def is_shared(self, name: Key) -> bool:
+        """Return whether the operator lets every pod have this repository's images, so that they need no grant."""
+        return f"{canonical_registry(name.registry)}/{name.repository}/".startswith(self.shared_prefixes)
 
     def _ask_for_login(self, client: SecretSource | None) -> PullSecret | None:
         """Return the pod's secret, or None if we may not ask. It is only hashed, so this needs no last entry."""
@@ -453,3 +469,17 @@ def covers(pattern: re.Pattern[str], name: Key) -> bool:
 def _begins_ordinary_pull(query: Query) -> bool:
     """Return whether this is the first request of a pull, other than the test pulls of `rykte doctor`."""
     return query.begins_pull and query.kind is Kind.MANIFEST and query.key.registry != DOCTOR_REGISTRY
+
+
+def _describe_missing_grant(secret: PullSecret | None, *, is_pool_known: bool) -> str:
+    """Say which grants were sought in vain. The text is for the pod's events and for `rykte pulls`."""
+    pool = "this node's pool" if is_pool_known else "this node (its pool is not known yet)"
+    if secret is None:
+        rest = "and the mirror may not ask for the pod's pull secret"
+    elif secret.is_unreadable:
+        rest = "and the mirror can't read the pod's pull secret"
+    elif secret.is_empty:
+        rest = "and the pod has no pull secret"
+    else:
+        rest = "nor for the pod's pull secret"
+    return f"no node has confirmed a grant of this image for everybody or for {pool}, {rest}"

@@ -9,7 +9,7 @@ import pytest
 
 from app.content.values import Image
 from app.doctor.grants import GRANT_TIMEOUT_S, POOL_TIMEOUT_S, ImagesWithoutGrant, UnknownPool, UnusableRecords
-from app.grants.grants import NODE
+from app.grants.grantees import NODE
 from app.hosts.exchange import save_kubelet_records, save_pool
 from app.hosts.kubelet import KubeletRecords
 from app.oci.key import parse_image_name

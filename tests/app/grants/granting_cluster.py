@@ -117,12 +117,11 @@ class GrantingCluster:
         pool: str | None = "blue",
         keys: Sequence[bytes] = (b"key",),
         admission: Admission | None = None,
-        shared_prefixes: tuple[str, ...] = (),
         hosts_toml: str = PLAIN_HOSTS_TOML,
         containerd_major: int = 2,
     ) -> "GrantingNode":
         """Add a node whose mirror runs, but does not check for public images yet. A `pool` of None is unknown."""
-        node = GrantingNode(self, Access(keys, self.wall_clock), admission or make_admission(), shared_prefixes)
+        node = GrantingNode(self, Access(keys, self.wall_clock), admission or make_admission())
         node.hosts_toml = hosts_toml
         node.containerd_major = containerd_major
         if pool is not None:
@@ -140,13 +139,10 @@ class GrantingCluster:
 class GrantingNode:
     """A node. Its store and its exchange directory outlast a restart of its mirror."""
 
-    def __init__(
-        self, cluster: GrantingCluster, access: Access, admission: Admission, shared_prefixes: tuple[str, ...]
-    ) -> None:
+    def __init__(self, cluster: GrantingCluster, access: Access, admission: Admission) -> None:
         self.cluster = cluster
         self.access = access
         self._admission = admission
-        self._shared_prefixes = shared_prefixes
         self.member = Member(f"node-{len(cluster.nodes)}", "127.0.0.1", 7946, MemberState.ALIVE)
         self.store = FakeStore()
         self.exchange_dir = cluster.directory / self.member.name
@@ -169,7 +165,7 @@ class GrantingNode:
         rng = Random(self.member.name)
         self.filter = _FakeDirectory(self)
         self.claims = Claims(self.filter, _FakePeers(self.cluster), self.access, rng)
-        self.grants = Grants(self.store, self.claims, self._admission, self._shared_prefixes, self.exchange_dir)
+        self.grants = Grants(self.store, self.claims, self._admission, self.exchange_dir)
 
         route, check_files = parse_route("a.test", self.hosts_toml.encode())
         routes = Routes("/certs.d", {DEFAULT: route}, knows_headers=True)

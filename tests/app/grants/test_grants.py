@@ -9,13 +9,12 @@ from dataclasses import replace
 
 import pytest
 
-from app.config.values import shared_registry
 from app.content.values import PullSecret
-from app.grants.grants import EVERYBODY, NODE, grantee_of
+from app.grants.grantees import EVERYBODY, NODE, grantee_of
 from app.hosts.exchange import GRANTS_FILE
 from app.hosts.kubelet import KubeletGrant, hash_secret
 from app.oci.admission import Admission
-from app.oci.key import Key, parse_image_name
+from app.oci.key import Key
 from lab.fakes.permissive import make_admission
 from lab.images import build_image, build_index
 from tests.app.grants.granting_cluster import (
@@ -187,7 +186,7 @@ def test_a_secret_that_was_recorded_for_a_pull_by_the_pools_grant_opens_nothing(
     holder.grants.record(holder.store_image(IMAGE), NODE)
     puller = cluster.add_node()
     cluster.pass_time(POLL_S)
-    assert puller.grants.admit_pod(KEY, lambda: SECRET) is None
+    puller.grants.record_admission(KEY, NODE)
 
     puller.store_image(IMAGE)
     puller.replace_kubelet_records(_record(SECRET))
@@ -340,43 +339,13 @@ def test_some_grants_are_neither_advertised_nor_sought_among_peers(
     assert holder.questions == []
 
 
-# -- `--shared-registry` --
-
-
-@pytest.mark.parametrize(
-    ("option", "name", "is_shared"),
-    [
-        pytest.param("*", "a.test:5000/web:1", True, id="all registries"),
-        pytest.param("a.test", "a.test/shop/web:1", True, id="a registry"),
-        pytest.param("a.test", "a.test:443/shop/web:1", True, id="its default port"),
-        pytest.param("a.test", "a.test:5000/shop/web:1", False, id="another port"),
-        pytest.param("a.test:5000", "a.test:5000/shop/web:1", True, id="a registry with a port"),
-        pytest.param("a.test:5000", "a.test/shop/web:1", False, id="the name lacks the port"),
-        pytest.param("a.test:5000", "a.test:50001/shop/web:1", False, id="a longer port"),
-        pytest.param("a.test", "a.test.example/shop/web:1", False, id="a longer host"),
-        pytest.param("a.test/shop", "a.test/shop:1", True, id="a repository"),
-        pytest.param("a.test/shop", "a.test/shop/web:1", True, id="a repository below it"),
-        pytest.param("a.test/shop", "a.test/shopping/web:1", False, id="a longer repository"),
-        pytest.param("docker.io", "index.docker.io/library/redis:7", True, id="another name of Docker Hub"),
-    ],
-)
-def test_a_shared_registry_covers_only_its_own_port_and_path(
-    cluster: GrantingCluster, option: str, name: str, is_shared: bool
-) -> None:
-    node = cluster.add_node(shared_prefixes=(shared_registry(option),))
-
-    assert node.grants.is_shared(parse_image_name(name)) is is_shared
-
-
-def test_no_registry_is_shared_by_default(cluster: GrantingCluster) -> None:
-    assert not cluster.add_node().grants.is_shared(KEY)
+# -- images without a grant --
 
 
 def test_only_images_that_would_need_a_grant_are_listed_as_lacking_one(cluster: GrantingCluster) -> None:
-    node = cluster.add_node(shared_prefixes=("shared.test/",), admission=make_admission(strict=("strict.test/",)))
+    node = cluster.add_node(admission=make_admission(strict=("strict.test/",)))
     _give_image_with_grant(node, WITH_SECRET)
-    for repository in "shared.test/web", "strict.test/web":
-        node.store_image(build_image([repository.encode()]), repository)
+    node.store_image(build_image([b"strict"]), "strict.test/web")
 
     private = node.store_image(OTHER_IMAGE)
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from app.content.values import Image
-from app.grants.grants import NODE, grantee_of
+from app.grants.grantees import NODE, grantee_of
 from app.oci.key import Key, parse_image_name
 from lab.images import TestImage, build_index
 from tests.app.names.pulling_node import AMD64, ARM64, INDEX, ContainerdPull

@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from app.content.values import Image
-from app.grants.grants import EVERYBODY, NODE
+from app.grants.grantees import EVERYBODY, NODE
 from app.oci.key import Key
 from lab.fakes.permissive import make_admission
 from lab.images import TestImage, build_image
@@ -355,15 +355,6 @@ def test_an_image_that_the_cluster_never_resolves_is_not_checked(cluster: Granti
     (holder,) = _add_holders(cluster, 1, admission=make_admission(strict=("strict.test/",)))
 
     holder.store_image(IMAGE, repository)
-    cluster.pass_time(SETTLED_S)
-
-    assert cluster.registry.checks == []
-
-
-def test_an_image_that_needs_no_grant_is_not_checked(cluster: GrantingCluster) -> None:
-    (holder,) = _add_holders(cluster, 1, shared_prefixes=("shared.test/",))
-
-    holder.store_image(IMAGE, "shared.test/web")
     cluster.pass_time(SETTLED_S)
 
     assert cluster.registry.checks == []

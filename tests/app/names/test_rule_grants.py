@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from app.grants.grants import EVERYBODY, NODE, grantee_of
+from app.grants.grantees import EVERYBODY, NODE, grantee_of
 from app.oci.key import Key
 from tests.app.names.resolving_node import (
     ALL_TAGS,

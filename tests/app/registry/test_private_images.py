@@ -19,7 +19,7 @@ from werkzeug.wrappers import Response
 
 from app.access.access import client_token
 from app.content.values import Image, PullSecret
-from app.grants.grants import EVERYBODY, NODE, grantee_of
+from app.grants.grantees import EVERYBODY, NODE, grantee_of
 from app.oci.entry import Entry
 from app.oci.key import Digest
 from app.outages.result import CheckResult
