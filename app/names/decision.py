@@ -15,8 +15,7 @@ checks again. If some node has the tag, the last check decides:
 | 401 or 403 for the pod's secret; no host fails    | the pod gets the error    | the same                            |
 | anything else, such as 404, 429, or no result     | the pod gets the error    | the cluster resolves the next retry |
 
-A digest can't be old, so it needs no proof of an outage. One failure or 429 is enough, and no check is needed while the
-registry is known to be down.
+A digest takes the same path. It can't be old, but its pod may have lost the right to it, which only the registry knows.
 
 These rules don't ask who the pod is. Where they let the cluster resolve a name that no option opens, the pod still
 needs a grant for the image (`grants.py`).
@@ -101,9 +100,6 @@ class TagRequest:
     #: Whether a live member has another protocol version, so that we can't ask it for its digest of a tag.
     has_other_protocol: bool = False
     is_digest: bool = False
-    #: Whether a pull has recently failed at the registry, and so have the checks since; and whether that is an outage.
-    registry_is_failing: bool = False
-    registry_is_down: bool = False
 
     @property
     def was_at_registry(self) -> bool:
@@ -127,7 +123,7 @@ class CheckFacts:
 
 
 def decide_on_arrival(request: TagRequest) -> TagAction:
-    """Return the first action for a request: `RESOLVE_IMMUTABLE`, `RESOLVE_OUTAGE`, `CHECK` or `DECLINE`."""
+    """Return the first action for a request: `RESOLVE_IMMUTABLE`, `CHECK` or `DECLINE`."""
     if request.setting is TagSetting.LOCAL:
         return TagAction.DECLINE
 
@@ -139,20 +135,8 @@ def decide_on_arrival(request: TagRequest) -> TagAction:
     if not request.has_holder:
         return TagAction.DECLINE
 
-    return _decide_for_digest(request) if request.is_digest else _decide_for_tag(request)
-
-
-def _decide_for_digest(request: TagRequest) -> TagAction:
-    if request.registry_is_down:
-        return TagAction.RESOLVE_OUTAGE
-
-    # Some hosts.toml files have no last entry, so an earlier pull's failure must be enough for a check.
-    return TagAction.CHECK if request.was_at_registry or request.registry_is_failing else TagAction.DECLINE
-
-
-def _decide_for_tag(request: TagRequest) -> TagAction:
     # The tag may have moved, and only the mirrors of the other version may have the new image.
-    if request.has_other_protocol:
+    if request.has_other_protocol and not request.is_digest:
         return TagAction.DECLINE
 
     if request.was_at_registry:
@@ -178,7 +162,7 @@ def decide_after_check(request: TagRequest, facts: CheckFacts) -> TagAction:
         return TagAction.DECLINE
 
     if result.is_failure:
-        return TagAction.RESOLVE_OUTAGE if facts.has_outage or request.is_digest else TagAction.REPEAT_CHECK
+        return TagAction.RESOLVE_OUTAGE if facts.has_outage else TagAction.REPEAT_CHECK
 
     # Nothing shows that the registry is down, so it must see the request first.
     if not request.was_at_registry:
@@ -187,9 +171,6 @@ def decide_after_check(request: TagRequest, facts: CheckFacts) -> TagAction:
     # There may be an outage behind the login, which only a check with the pod's secret can see.
     if result.may_need_secret and facts.secret_state is SecretState.NOT_ASKED:
         return TagAction.ASK_FOR_SECRET
-
-    if request.is_digest and result is CheckResult.LIMITS:
-        return TagAction.RESOLVE_OUTAGE
 
     if request.setting is TagSetting.DEFAULT:
         return TagAction.DECLINE

@@ -40,7 +40,7 @@ from app.names.decision import (
 from app.names.resolutions import ClusterResolutions
 from app.oci.entry import Entry
 from app.oci.key import DOCTOR_REGISTRY, PODMAN_REGISTRY, Digest, Key, Tag, canonical_registry, is_local_registry
-from app.outages.health import ANONYMOUS, RegistryHealth
+from app.outages.health import RegistryHealth
 from app.outages.registries import Registries, secret_id_of
 from app.outages.result import UNKNOWN, CheckReport, CheckResult
 from app.outages.used import UsedRegistries
@@ -168,8 +168,6 @@ class TagRule:
 
         now = self.clock()
         action = decide_on_arrival(request)
-        if action is TagAction.RESOLVE_OUTAGE:
-            return TagChoice(action, (self.registries.last_report(name) or UNKNOWN).error)
         if action is not TagAction.CHECK:
             return TagChoice(action, self.find_cause(query, client))
 
@@ -192,8 +190,6 @@ class TagRule:
             registry_hangs=self.registries.hangs(name),
             has_other_protocol=self.directory.has_other_protocol,
             is_digest=isinstance(name.reference, Digest),
-            registry_is_failing=self.registries.is_failing(name),
-            registry_is_down=is_suspect and health.has_outage(name, ANONYMOUS, self.clock()),
         )
 
     def _setting_of(self, name: Key) -> TagSetting:

@@ -44,7 +44,7 @@ MIN_OUTAGE_S = 10.0
 #: Our own time limit of a check, for containerd before 2.3, which may never end its wait. It must be far longer
 #: than a slow pull that works: each dead address of the registry or its token service costs such a pull 15 s.
 CHECK_TIMEOUT_S = 100.0
-#: The time limit of a *short* check, which is used where a long wait would gain nothing, as for a digest.
+#: The time limit of a *short* check, which is used where a long wait would gain nothing, as for an error's text.
 SHORT_CHECK_TIMEOUT_S = 5.0
 CHECK_INTERVAL_S = 2.0  # between two checks that fail, until they prove an outage
 OUTAGE_CHECK_INTERVAL_S = 10.0  # between two checks in an outage

@@ -21,7 +21,7 @@ from gevent.pool import Group
 from app.content.store import ContentStore
 from app.content.values import PullSecret
 from app.limited_dict import LimitedDict
-from app.oci.key import Digest, Key
+from app.oci.key import Key
 from app.outages.check import RegistryChecker
 from app.outages.health import (
     ANONYMOUS,
@@ -86,14 +86,6 @@ class Registries:
         """Return whether a pull would probably hang at the registry: it is suspect, and has a slow outage."""
         health = self.health_of(name)
         return health.is_suspect(name, self.clock()) and health.has_slow_outage(name, self.clock())
-
-    def is_failing(self, name: Key) -> bool:
-        """Return whether the latest pull has failed at the registry, and no check has got a response since."""
-        health = self.health_of(name)
-
-        # A check that hangs has no result for a long time, and so begins no streak.
-        is_being_polled = health in self._polled and health.unresolved_at > health.pulled_at
-        return is_being_polled or health.is_suspect(name, self.clock())
 
     def is_down(self, key: Key) -> bool:
         """Return whether any outage is known for this key or its registry, even one for a single secret.
@@ -186,10 +178,10 @@ class Registries:
         health = self._track_registry(name)
         began_at = self.clock()
 
-        # A tag's check gets the whole time, however long other checks have hung. The registry may have just returned
+        # The check gets the whole time, however long other checks have hung. The registry may have just returned
         # and be slow, or be a cache that is busy syncing other images, and the pod would get an old image.
         # Case: `test_a_cache_busy_with_another_image_still_resolves_tags`.
-        report = self.check_once(name, is_short=_is_digest(name))
+        report = self.check_once(name)
 
         # Only a request that has been at the registry counts as an unresolved pull. The others are checked because the
         # registry is suspect, and must not renew that suspicion. Otherwise no pull would go there again, and an outage
@@ -204,7 +196,7 @@ class Registries:
         health = self._track_registry(name)
         health.record_unresolved_pull(began_at)
 
-        report = health.report_since(name, began_at) or self.check_once(name, is_short=_is_digest(name))
+        report = health.report_since(name, began_at) or self.check_once(name)
         if report.result.is_failure:
             self._start_polling(health, name)
 
@@ -284,8 +276,3 @@ class Registries:
             if had_registry_outage and not health.has_outage(WHOLE_REGISTRY, ANONYMOUS, self.clock()):
                 return False
         return True
-
-
-def _is_digest(name: Key) -> bool:
-    """Return whether the name can't lead to an old image, so that a short check will do. Polling makes the long one."""
-    return isinstance(name.reference, Digest)

@@ -10,7 +10,7 @@ private one that it may not have. The mirror lets the cluster resolve a tag in t
 An immutable tag counts as a stale one for a while if the cluster lacks a part of its image.
 
 The inputs are a `TagRequest`, and after a check also its `CheckFacts`. Each test collects all inputs that lead to some
-action, and asserts what they have in common. The requests are for tags, except in the last tests.
+action, and asserts what they have in common. The requests are for tags, except in the last test.
 """
 
 from collections.abc import Iterator
@@ -50,8 +50,6 @@ REQUEST_FLAGS = (
     "registry_hangs",
     "is_single_entry_with_one_host",
 )
-#: The fields that decide for a digest instead.
-DIGEST_FLAGS = ("begins_pull", "has_holder", "registry_is_failing", "registry_is_down")
 
 
 def _all_requests() -> Iterator[TagRequest]:
@@ -148,23 +146,8 @@ def test_with_two_protocol_versions_only_an_immutable_tag_is_checked_or_resolved
             assert request.setting is TagSetting.IMMUTABLE, request
 
 
-def _all_requests_for_digests(setting: TagSetting) -> Iterator[TagRequest]:
-    for entry, values in product(Entry, product(BOOLEANS, repeat=len(DIGEST_FLAGS))):
-        yield TagRequest(entry, setting, is_digest=True, **dict(zip(DIGEST_FLAGS, values, strict=True)))
-
-
-@pytest.mark.parametrize("setting", [TagSetting.DEFAULT, TagSetting.STALE])
-def test_a_digest_skips_the_registry_and_the_check_only_in_a_known_outage(setting: TagSetting) -> None:
-    requests = _all_requests_for_digests(setting)
-
-    resolved = [request for request in requests if decide_on_arrival(request).is_resolution_by_cluster]
-
-    assert {(request.registry_is_down, request.has_holder) for request in resolved} == {(True, True)}
-
-
-def test_after_a_check_a_digest_needs_a_failure_or_a_rate_limit_for_its_own_pull() -> None:
-    for request, facts in product(_all_requests_for_digests(TagSetting.DEFAULT), _all_facts()):
-        if decide_after_check(request, facts).is_resolution_by_cluster and not facts.report.result.is_failure:
-            assert facts.report.result is GOT_429
-            assert _has_come_back_from_registry(request)
-            assert facts.secret_state is not SecretState.NOT_ASKED  # the registry may refuse the secret instead
+def test_a_digest_gets_the_same_decisions_as_a_tag() -> None:
+    """A shorter way would let a revoked secret through while the registry only restarts, or limits the rate."""
+    for request, facts, action in _all_decisions():
+        by_digest = replace(request, is_digest=True)
+        assert action is (decide_on_arrival(by_digest) if facts is None else decide_after_check(by_digest, facts))

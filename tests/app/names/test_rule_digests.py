@@ -1,12 +1,13 @@
 """Tests for how `TagRule` treats a pull by digest, and an upgrade in which the mirrors have two protocol versions.
 
-The registry approves a digest as it resolves a tag. But a digest can't be old, so the cluster steps in without proof of
-an outage, and also if it can't ask all nodes. `test_rule_grants.py` shows which pods it then serves.
+The registry approves a digest as it resolves a tag, so the cluster steps in only after the same proof of an outage. But
+a digest can't be old, so it also does if it can't ask all nodes. `test_rule_grants.py` shows which pods it then serves.
 """
 
 import re
 from dataclasses import replace
 
+import gevent
 import pytest
 
 from app.names.rule import covers
@@ -35,16 +36,18 @@ def test_the_registry_approves_a_digest_that_the_node_has(make_node: MakeNode) -
     assert node.upstream.checked == []
 
 
-@pytest.mark.parametrize("result", [GOT_5XX, GOT_NO_CONNECTION, GOT_429])
-def test_one_failure_or_rate_limit_is_enough_for_a_digest(make_node: MakeNode, result: CheckResult) -> None:
+@pytest.mark.parametrize("result", [GOT_5XX, GOT_NO_CONNECTION])
+def test_one_failure_does_not_open_a_digest(make_node: MakeNode, result: CheckResult) -> None:
+    """The registry may only be restarting, and would then refuse a revoked secret."""
     node = make_node()
     node.upstream.result = result
 
-    assert node.pull_with_registry_error(DIGEST) is TagOutcome.RESOLVED_IN_OUTAGE
-    assert node.upstream.checked == [DIGEST]
+    with gevent.Timeout(0.01, False):  # the mirror would repeat its check after `CHECK_INTERVAL_S`
+        node.pull_with_registry_error(DIGEST)
+        pytest.fail("the request has not waited for the proof of an outage")
 
 
-@pytest.mark.parametrize("result", [GOT_DIGEST, GOT_401, GOT_404, GOT_UNTRUSTED_CERTIFICATE, NO_RESULT])
+@pytest.mark.parametrize("result", [GOT_DIGEST, GOT_401, GOT_404, GOT_429, GOT_UNTRUSTED_CERTIFICATE, NO_RESULT])
 def test_the_cluster_does_not_overrule_a_registry_that_refuses_a_digest(
     make_node: MakeNode, result: CheckResult
 ) -> None:
@@ -64,13 +67,13 @@ def test_a_rate_limit_for_anonymous_requests_does_not_hide_the_refusal_of_a_secr
     assert node.pull_with_registry_error(DIGEST, pod=Pod("revoked")) is TagOutcome.LEFT_TO_REGISTRY
 
 
-def test_in_a_known_outage_a_digest_needs_neither_the_registry_nor_a_check(make_node: MakeNode) -> None:
+def test_in_a_known_outage_a_digest_still_needs_a_check_of_its_own(make_node: MakeNode) -> None:
     node = make_node()
     node.upstream.begin_outage(found_by_pull_of=TAG)
     node.upstream.checked.clear()
 
     assert node.begin_pull(DIGEST) is TagOutcome.RESOLVED_IN_OUTAGE
-    assert node.upstream.checked == []
+    assert node.upstream.checked == [DIGEST]
 
 
 def test_the_registry_approves_digests_again_after_its_outage(make_node: MakeNode) -> None:
@@ -83,16 +86,15 @@ def test_the_registry_approves_digests_again_after_its_outage(make_node: MakeNod
     assert node.begin_pull(DIGEST) is TagOutcome.LEFT_TO_REGISTRY
 
 
-@pytest.mark.parametrize("entry", [Entry.PLAIN, Entry.SINGLE])
-def test_without_a_last_entry_the_second_attempt_gets_the_digest(make_node: MakeNode, entry: Entry) -> None:
+def test_at_a_single_entry_the_second_attempt_gets_the_digest(make_node: MakeNode) -> None:
     node = make_node()
-    node.upstream.result = GOT_5XX
+    node.upstream.result = CheckResult.SILENT
     node.create_lease()
-    assert node.request_tag(DIGEST, entry) is TagOutcome.LEFT_TO_REGISTRY
+    assert node.request_tag(DIGEST, Entry.SINGLE) is TagOutcome.LEFT_TO_REGISTRY
 
     node.wait_until_kubelet_retries()
 
-    assert node.request_tag(DIGEST, entry) is TagOutcome.RESOLVED_IN_OUTAGE
+    assert node.request_tag(DIGEST, Entry.SINGLE) is TagOutcome.RESOLVED_IN_OUTAGE
 
 
 @pytest.mark.parametrize(
@@ -151,6 +153,7 @@ def test_an_immutable_digest_skips_the_registry_and_needs_no_grant(
     assert make_node(immutable=pattern, shared_prefixes=()).begin_pull(DIGEST) is outcome
 
 
+@pytest.mark.parametrize("result", [GOT_404, GOT_429])
 @pytest.mark.parametrize(
     ("pattern", "outcome"),
     [
@@ -158,11 +161,11 @@ def test_an_immutable_digest_skips_the_registry_and_needs_no_grant(
         pytest.param("[0-9a-f]{40}$", TagOutcome.LEFT_TO_REGISTRY, id="commit hashes"),
     ],
 )
-def test_a_deleted_digest_is_resolved_for_a_retry_only_if_it_is_stale(
-    make_node: MakeNode, pattern: str, outcome: TagOutcome
+def test_a_deleted_or_limited_digest_is_resolved_for_a_retry_only_if_it_is_stale(
+    make_node: MakeNode, pattern: str, outcome: TagOutcome, result: CheckResult
 ) -> None:
     node = make_node(stale=pattern)
-    node.upstream.result = GOT_404
+    node.upstream.result = result
     node.pull_with_registry_error(DIGEST)
     node.wait_until_kubelet_retries()
 
