@@ -9,8 +9,9 @@ from pathlib import Path
 
 from app.background import in_turns
 from app.doctor.diagnosis import join_names
+from app.grants.grants import Grants
 from app.hosts.exchange import load_kubelet_grants, load_pool, load_records_problem
-from app.names.rule import TagRule
+from app.names.policy import Policies
 from app.oci.key import Digest, Key
 
 #: A new node may take this long to reach the API server and to get its labels.
@@ -50,10 +51,10 @@ class UnknownPool:
 class ImagesWithoutGrant:
     """Names the repositories of the images that this node would open to no pod in an outage."""
 
-    def __init__(self, rule: TagRule, wall_clock: Callable[[], float]) -> None:
-        self._rule = rule
-        self._grants = rule.grants
-        self._inventory = rule.store.inventory
+    def __init__(self, grants: Grants, policies: Policies, wall_clock: Callable[[], float]) -> None:
+        self._grants = grants
+        self._policies = policies
+        self._inventory = grants.store.inventory
         self._wall_clock = wall_clock
         self._started_at = wall_clock()
 
@@ -84,4 +85,5 @@ class ImagesWithoutGrant:
         """Return False if an option opens one of the image's names. Its pods most likely use that one."""
         assert isinstance(image.reference, Digest)
         tags = [tag for tag in self._inventory.tags(image.reference) if tag.repository_name == image.repository_name]
-        return all(self._rule.needs_grant(name) for name in (image, *tags))
+        policies = [self._policies.of(name) for name in (image, *tags)]
+        return all(policy.needs_grant or policy.is_excluded for policy in policies)

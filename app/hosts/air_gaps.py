@@ -4,7 +4,7 @@ A registry is in an air gap if its hosts.toml is known and valid, and no host bu
 `rykte mirror add --no-upstream`. So a cache that resolves tags is a registry, and an unknown file is no air gap.
 
 In an air gap, operators *import* images on some nodes, and nobody stands behind the mirror. So the imports decide
-what a tag means (`app/fetch/search/builds.py`), and errors say what has to be imported (`app/registry/hints.py`).
+what a tag means (`app/names/builds.py`), and errors say what has to be imported (`app/registry/hints.py`).
 
 So a mirror knows of an air gap only when `watch-hosts` has run, which is usually before the mirror is ready. Until
 then, it prefers any pulled copy to an import.

@@ -18,14 +18,15 @@ checks again. If some node has the tag, the last check decides:
 A digest takes the same path. It can't be old, but its pod may have lost the right to it, which only the registry knows.
 
 These rules don't ask who the pod is. Where they let the cluster resolve a name that no option opens, the pod still
-needs a grant for the image (`grants.py`).
+needs a grant for the image (`app/grants`).
 
-A name that the mirror may not serve at all (`--strict-registry`, `--registry-filter`) never gets here.
+An excluded name (`policy.py`) never gets here.
 """
 
 from dataclasses import dataclass
 from enum import Enum, auto
 
+from app.names.policy import Policy
 from app.oci.entry import Entry
 from app.outages.result import CheckReport, CheckResult
 
@@ -34,15 +35,6 @@ MAX_WAIT_S = 120.0
 #: A stale tag's attempt must be this old before a request counts as its retry. The kubelet waits 10 s before it
 #: retries. A request that comes sooner may be a replica's, or the same pod's with its next pull secret.
 MIN_RETRY_DELAY_S = 8.0
-
-
-class TagSetting(Enum):
-    """The option that applies to a tag. If several match, the first one here wins."""
-
-    LOCAL = auto()  # none does: outside of an air gap, `localhost` may be a different registry on each node
-    IMMUTABLE = auto()  # `--immutable-tags`
-    STALE = auto()  # `--stale-tags`, or an immutable tag whose image is incomplete (see `resolutions.py`)
-    DEFAULT = auto()
 
 
 class SecretState(Enum):
@@ -66,6 +58,7 @@ class TagAction(Enum):
 
     # containerd asks its next host. In the end, the pod gets the registry's image or its error.
     DECLINE = auto()
+    DECLINE_FOR_OTHER_PROTOCOL = auto()
     DECLINE_UNTIL_RETRY = auto()  # also remember this attempt, so that the cluster may resolve its retry
 
     # The cluster resolves the tag to the digest with the latest confirmation. The mirror declines after all if no
@@ -84,14 +77,15 @@ class TagRequest:
     """What is known about a request for a tag when it arrives."""
 
     entry: Entry
-    setting: TagSetting = TagSetting.DEFAULT
+    #: Never one that `is_excluded`.
+    policy: Policy = Policy.DEFAULT
     #: Whether it is the HEAD with which containerd begins a pull. A GET for a tag comes from another client.
     begins_pull: bool = True
     #: Whether this node or a peer may have the tag.
     has_holder: bool = True
-    #: Whether the registry is suspect (see `health.py`), and the failed check has asked for a pull's own name, not a
-    #: random one (see `check.py`). A cache whose own upstream is down fails all random names, but still resolves the
-    #: tags that it has. If they counted, one pull of a missing tag would give old images to all other pods.
+    #: Whether the registry is suspect (`app/outages/health.py`), and the failed check has asked for a pull's own name,
+    #: not a random one. A cache whose own upstream is down fails all random names, but still resolves the tags that it
+    #: has. If they counted, one pull of a missing tag would give old images to all other pods.
     real_names_are_failing: bool = False
     #: Whether the registry is suspect, and has an outage in which checks are slow; see `Registries.hangs`.
     registry_hangs: bool = False
@@ -123,12 +117,9 @@ class CheckFacts:
 
 
 def decide_on_arrival(request: TagRequest) -> TagAction:
-    """Return the first action for a request: `RESOLVE_IMMUTABLE`, `CHECK` or `DECLINE`."""
-    if request.setting is TagSetting.LOCAL:
-        return TagAction.DECLINE
-
+    """Return the first action for a request: `RESOLVE_IMMUTABLE`, `CHECK`, or one that declines."""
     # A request at LAST has been at PLAIN, which has looked for an immutable tag already.
-    if request.setting is TagSetting.IMMUTABLE:
+    if request.policy.skips_registry:
         return TagAction.DECLINE if request.entry is Entry.LAST else TagAction.RESOLVE_IMMUTABLE
 
     # The cluster could not resolve the tag, whatever a check would find.
@@ -137,7 +128,7 @@ def decide_on_arrival(request: TagRequest) -> TagAction:
 
     # The tag may have moved, and only the mirrors of the other version may have the new image.
     if request.has_other_protocol and not request.is_digest:
-        return TagAction.DECLINE
+        return TagAction.DECLINE_FOR_OTHER_PROTOCOL
 
     if request.was_at_registry:
         return TagAction.CHECK
@@ -172,7 +163,7 @@ def decide_after_check(request: TagRequest, facts: CheckFacts) -> TagAction:
     if result.may_need_secret and facts.secret_state is SecretState.NOT_ASKED:
         return TagAction.ASK_FOR_SECRET
 
-    if request.setting is TagSetting.DEFAULT:
+    if not request.policy.is_stale:
         return TagAction.DECLINE
     return _decide_for_stale_tag(facts)
 

@@ -1,8 +1,8 @@
 """Remembers which tags the cluster has resolved for this node, and which of them led to an incomplete image. Pure.
 
 An image is *incomplete* if no node has one of its parts. The registry may have deleted that part too. If the tag is
-immutable, each retry would get the same digest from the cluster, and fail in the same way. So `TagRule` treats such a
-tag as a stale one for a while, for which the registry is asked first.
+immutable, each retry would get the same digest from the cluster, and fail in the same way. So the resolver treats such
+a tag as a stale one for a while, for which the registry is asked first.
 """
 
 from collections.abc import Callable

@@ -35,7 +35,7 @@ class Entry(Enum):
     #: Comes before the registry, and serves content. Other mirrors, and clients such as skopeo, use this path too.
     PLAIN = ""
     #: Follows all other hosts, so a request that arrives here has failed at the registry. It is there to resolve tags:
-    #: `PLAIN` has usually searched for the content already (but see `app/names/lazy_caches.py`).
+    #: `PLAIN` has usually searched for the content already (but see `app/names/manifests.py`).
     LAST = "/last"
     #: Takes the place of `PLAIN` on a node that can't have a last entry, so the mirror knows that none follows.
     #: That is the case on Bottlerocket, which sorts the hosts by name, so that we can't choose their order. It is also

@@ -1,7 +1,8 @@
 """Starts and repeats the checks of all registries, and records the results in each one's `RegistryHealth`.
 
-A healthy registry is not checked regularly. A check begins for a request that waits for its result (`rule.py`), for a
-pull that has no digest in time (`watch.py`), or for one that may give up slow peers for the registry (`app/deadline`).
+A healthy registry is not checked regularly. A check begins for a request that waits for its result (`app/names`), for
+a pull that has no digest in time (`watch.py`), or for one that may give up slow peers for the registry
+(`app/deadline`).
 
 A failed check is repeated in two ways. A waiting request repeats its own, with its secret if it has one, until the
 failures prove an outage. And the registry is *polled* in the background, without a secret, so that the outage stays
@@ -86,6 +87,11 @@ class Registries:
         """Return whether a pull would probably hang at the registry: it is suspect, and has a slow outage."""
         health = self.health_of(name)
         return health.is_suspect(name, self.clock()) and health.has_slow_outage(name, self.clock())
+
+    def fails_real_names(self, name: Key) -> bool:
+        """Return whether the registry is suspect, and checks fail for the names of pulls, not only for random ones."""
+        health = self.health_of(name)
+        return health.is_suspect(name, self.clock()) and health.is_failing_for_real_name(name, self.clock())
 
     def is_down(self, key: Key) -> bool:
         """Return whether any outage is known for this key or its registry, even one for a single secret.

@@ -23,7 +23,7 @@ Begin with content.py, which decides what a request gets. It relies on the other
 
     parsing.py     turns a request into a `Query`, with oci.py (the spec) and containerd.py (containerd's versions)
     tickets.py     keeps containerd waiting, and gets the pod's pull secret from it
-    exclusions.py  says which names must not be served, such as the test image of `rykte doctor` (doctor.py)
+    doctor.py      names the requests of `rykte doctor`
     hints.py       chooses the error with which we decline
     record.py      counts and logs the request, as a hit, a miss, a bypass or refused
 

@@ -5,11 +5,13 @@ A relay streams content to containerd, as a part of a pull. Here the mirror itse
 
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
+from functools import cache, partial
 
 import structlog
 
+from app.content.builds import Build, find_build
 from app.content.store import ContentStore
-from app.content.values import StoreError
+from app.content.values import NotFound, StoreError
 from app.content.walk import MAX_MANIFEST_BYTES, Manifest, to_manifest
 from app.fetch import settings
 from app.fetch.search.finder import HolderFinder
@@ -31,6 +33,14 @@ class ImageReader:
 
     store: ContentStore
     finder: HolderFinder
+
+    def read_build(self, tag: Key, target: Digest) -> Build:
+        """Return what the image with this index or manifest is for this node. Raises `BuildUnknown`."""
+        read_manifest = cache(partial(self.read_manifest, tag))
+        try:
+            return find_build(target, read_manifest, read_config=partial(self.read_bytes, Kind.BLOB, tag))
+        except NotFound as error:
+            raise BuildUnknown(str(error)) from error
 
     def read_manifest(self, image: Key, digest: Digest) -> Manifest | None:
         content = self.read_bytes(Kind.MANIFEST, image, digest)

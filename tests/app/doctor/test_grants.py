@@ -15,7 +15,7 @@ from app.hosts.kubelet import KubeletRecords
 from app.oci.key import parse_image_name
 from lab.fakes.clock import FakeClock
 from lab.fakes.store import FakeStore
-from lab.fakes.upstream import NO_TAG, make_tag_rule
+from lab.fakes.upstream import NO_TAG, make_names
 from lab.images import build_image
 from tests.app.doctor.assertions import assert_fault
 from tests.app.doctor.fake_node import FakeNode
@@ -75,8 +75,9 @@ class NodeWithImage:
         self.clock = FakeClock()
         self.store = FakeStore()
         self.store.put_image("a.test/shop/web:1", IMAGE)
-        self.rule = make_tag_rule(self.store, immutable=immutable, shared_prefixes=shared_prefixes)
-        self.images_without_grant = ImagesWithoutGrant(self.rule, self.clock)
+        resolver = make_names(self.store, immutable=immutable, shared_prefixes=shared_prefixes).resolver
+        self.grants = resolver.grants
+        self.images_without_grant = ImagesWithoutGrant(self.grants, resolver.policies, self.clock)
 
     def problem_after(self, seconds: float) -> str:
         self.clock.now += seconds
@@ -92,7 +93,7 @@ def test_the_repository_of_an_image_without_a_grant_is_reported(node: FakeNode) 
 def test_an_image_with_a_grant_is_not_reported() -> None:
     mirror = NodeWithImage()
 
-    mirror.rule.grants.record(parse_image_name(f"a.test/shop/web@{IMAGE.digest}"), NODE)
+    mirror.grants.record(parse_image_name(f"a.test/shop/web@{IMAGE.digest}"), NODE)
 
     assert mirror.problem_after(GRANT_TIMEOUT_S) == ""
 
@@ -112,7 +113,7 @@ def test_an_image_that_an_option_opens_is_not_reported(options: dict[str, Any]) 
 def test_an_excluded_image_is_not_named() -> None:
     mirror = NodeWithImage()
 
-    mirror.rule.grants.admission = replace(mirror.rule.grants.admission, filters=[re.compile("/shop/")])
+    mirror.grants.admission = replace(mirror.grants.admission, filters=[re.compile("/shop/")])
 
     assert mirror.problem_after(GRANT_TIMEOUT_S) == ""
 

@@ -24,7 +24,6 @@ from app.deadline.exchange import RateExchange
 from app.fetch.bodies.bodies import Bodies
 from app.fetch.rejections import RecentDownloads, Rejections
 from app.fetch.relay import RelayService
-from app.fetch.search.builds import BuildChooser
 from app.fetch.search.finder import HolderFinder
 from app.fetch.search.race import RaceRules
 from app.fetch.services import FetchServices
@@ -37,7 +36,7 @@ from app.pulls.monitor import PullMonitor
 from app.source import Body, Span
 from gossip.membership import Member, MemberState
 from lab.fakes.peers import KEY, Behaviour, FakePeer, fake_peers, members, query_for
-from lab.fakes.permissive import make_admission, make_air_gaps
+from lab.fakes.permissive import make_admission
 from tests.app.pulls.pulling_node import PullingNode
 
 #: For the time limits that a test must not run into, even on a busy machine.
@@ -153,8 +152,6 @@ class RelayingNode(PullingNode):
             self.make_herd(is_on=False),
             self.bodies,
             make_admission(strict=("strict.test/",)),
-            make_air_gaps(),
-            BuildChooser(self.store, self.finder),
         )
 
     def make_herd(self, *, is_on: bool) -> HerdService:

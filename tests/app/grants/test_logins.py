@@ -37,7 +37,7 @@ def _granted(node: ResolvingNode, image: TestImage, name: Key = NAME) -> set[str
     """Return the image's grantees, with the password in place of a secret's hash."""
     key = replace(name, reference=image.digest)
     passwords = {grantee_of(Pod(password).ask_for_secret(), key): password for password in (OWNER, TENANT)}
-    return {passwords.get(grantee, grantee) for grantee in node.rule.grants.own_grantees(key)}
+    return {passwords.get(grantee, grantee) for grantee in node.grants.own_grantees(key)}
 
 
 def _pull(node: ResolvingNode, pod: Pod, *, is_by_cri: bool = True) -> None:
@@ -335,7 +335,7 @@ def test_a_pull_that_an_option_has_opened_earns_nothing(
 
 def test_a_pull_that_the_grant_of_the_pool_has_opened_earns_none_for_its_secret(node: ResolvingNode) -> None:
     """The secret would open the image in other pools too."""
-    node.rule.grants.record(replace(TAG, reference=OLD_IMAGE.digest), NODE)
+    node.grants.record(replace(TAG, reference=OLD_IMAGE.digest), NODE)
     node.upstream.begin_outage(found_by_pull_of=TAG)
     pull = ContainerdPull(node, TAG, Pod(TENANT))
     assert pull.outcome is TagOutcome.RESOLVED_IN_OUTAGE

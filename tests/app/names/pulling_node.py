@@ -14,6 +14,7 @@ from itertools import count
 from app.content.values import Image
 from app.oci.entry import Entry
 from app.oci.key import Key
+from app.source import Kind, Query
 from lab.images import TestImage, build_image, build_index
 from tests.app.names.resolving_node import Pod, ResolvingNode
 
@@ -48,7 +49,7 @@ class ContainerdPull:
     def request(self, manifest: TestImage) -> None:
         """Request a manifest or an index, which the registry may still refuse."""
         self.hold(manifest)
-        self._node.rule.record_login(replace(self._name, reference=manifest.digest), self._pod)
+        self._node.names.record_login(Query(Kind.MANIFEST, replace(self._name, reference=manifest.digest)), self._pod)
         self._node.pulls.poll_leases()
 
     def download(self, *manifests: TestImage) -> None:

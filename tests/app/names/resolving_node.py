@@ -1,4 +1,4 @@
-"""A node whose mirror has a real `TagRule`, while the test plays containerd and the registry.
+"""A node whose mirror has the real rule for names, while the test plays containerd and the registry.
 
 containerd asks the hosts of its hosts.toml in order, and the mirror is listed twice. So in one *attempt* of the kubelet
 to pull an image, the request for the tag takes this way, until some host gives a digest:
@@ -22,13 +22,26 @@ from typing import Any
 import gevent
 import pytest
 
+from app.admin.analysis.prediction import PullPredictor
 from app.content.values import Image, PullSecret
-from app.names.rule import RESOLVER_BY_ACTION
+from app.names.decision import TagAction
+from app.names.recorder import RESOLVER_BY_ACTION
+from app.names.resolver import Declined, Resolved
 from app.oci.entry import Entry
 from app.oci.key import Key, parse_image_name
-from app.source import Body, Client, Content, HolderCounts, Kind, LatestTag, Query, SourceGone, Span
+from app.source import (
+    Body,
+    ChosenImage,
+    Client,
+    Content,
+    FoundContent,
+    Kind,
+    Query,
+    SourceGone,
+    Span,
+)
 from lab.fakes.store import FakeStore
-from lab.fakes.upstream import MIRROR_ADDRESS, NO_TAG, FakeUpstream, make_tag_rule
+from lab.fakes.upstream import MIRROR_ADDRESS, NO_TAG, FakeUpstream, make_names
 from lab.images import TestImage, build_image
 
 NAME = "docker.io/library/nginx:main"
@@ -55,11 +68,6 @@ def content_at_holder(image: TestImage) -> Content:
     return Content(image.target, open=_refuse_to_send, manifest=image.top.content)
 
 
-def latest_at_holder(image: TestImage) -> LatestTag:
-    """Return the result of a search that has found this image for a name."""
-    return LatestTag(content_at_holder(image), HOLDERS_CONFIRMATION_AGE_S, HolderCounts())
-
-
 class TagOutcome(Enum):
     """What the mirror does with a request for a tag. The values are those of `TagResolution.resolver`."""
 
@@ -82,6 +90,7 @@ class Pod:
     #: Whether the secret is too long for the mirror, for example.
     is_unreadable: bool = False
     was_asked: bool = False
+    has_logged_in_before: bool = False
 
     def ask_for_secret(self) -> PullSecret:
         self.was_asked = True
@@ -109,14 +118,16 @@ class ResolvingNode:
         manifest = replace(self.store.contents[OLD_IMAGE.digest], committed_at=before_any_pull)
         self.store.inventory.put_blob(OLD_IMAGE.digest, manifest)
 
-        self.rule = make_tag_rule(self.store, immutable=immutable, stale=stale, upstream=self.upstream, **rule_options)
-        self.pulls = self.rule.pulls
+        self.names = make_names(self.store, immutable=immutable, stale=stale, upstream=self.upstream, **rule_options)
+        self.pulls = self.names.pulls
+        self.grants = self.names.resolver.grants
+        self.last_decline: Declined | None = None
         self._lease_numbers = count()
         self._brief_leases: list[str] = []
         self._stored_record: Image | None = None
 
     def stop(self) -> None:
-        self.rule.watcher.stop()
+        self.names.watcher.stop()
         self.upstream.stop()
 
     def create_lease(self, *images: TestImage, keeps_running: bool = False) -> None:
@@ -136,19 +147,34 @@ class ResolvingNode:
 
     def _record_request(self, query: Query) -> None:
         self.pulls.record_request(query)
-        self.rule.record_request(query)
+        self.names.record_request(query)
 
     def request_tag(self, tag: Key = TAG, entry: Entry = Entry.LAST, pod: Pod | None = None) -> TagOutcome:
         """Send one request for the tag to one of the mirror's entries in hosts.toml."""
         query = Query(Kind.MANIFEST, tag, begins_pull=True, entry=entry)
         self._record_request(query)
 
-        action, _cause = self.rule.choose(query, pod)
-        if action not in RESOLVER_BY_ACTION or self.rule.find_missing_grant(tag, OLD_IMAGE.digest, pod):
-            self.rule.record_decline(query)
+        resolver = self.names.resolver
+        result = resolver.resolve(resolver.request_of(query, pod))
+        if isinstance(result, Declined):
+            self.last_decline = result
+            self.names.record_decline(query)
             return TagOutcome.LEFT_TO_REGISTRY
-        self.rule.record_resolution(tag, action, latest_at_holder(OLD_IMAGE))
-        return TagOutcome(RESOLVER_BY_ACTION[action])
+
+        from_holder = replace(result.image, age_s=HOLDERS_CONFIRMATION_AGE_S)
+        self.names.record_resolution(tag, replace(result, image=from_holder))
+        return TagOutcome(RESOLVER_BY_ACTION[result.action])
+
+    def record_resolution(self, name: Key, action: TagAction, content: Content) -> None:
+        """Tell the mirror that the cluster has resolved the name to this manifest or index of a peer."""
+        image = ChosenImage(FoundContent("peer", content), self.clock.now, HOLDERS_CONFIRMATION_AGE_S)
+        self.names.record_resolution(name, Resolved(action, image))
+
+    def is_predicted_to_resolve(self, name: Key = TAG) -> bool:
+        """Return whether `rykte explain` would say that the cluster resolves the next pull, outside of an outage."""
+        resolver = self.names.resolver
+        image = resolver.images.choose(Query(Kind.MANIFEST, name))
+        return isinstance(PullPredictor(resolver, name, image).resolve(is_down=False), Resolved)
 
     def begin_pull(self, tag: Key = TAG, *, keeps_running: bool = False) -> TagOutcome:
         """Create a lease, and send the pull's first request, which comes to the mirror before the registry."""
@@ -186,7 +212,7 @@ class ResolvingNode:
 
     def request_missing_manifest(self, image: TestImage) -> None:
         """Request the manifest by its digest, and let no node deliver it."""
-        self.rule.record_decline(self.request_manifest(image))
+        self.names.record_decline(self.request_manifest(image))
 
     def mark_manifest_as_downloading(self, image: TestImage) -> None:
         """containerd locks a blob while one pull downloads it. Other pulls then wait, and don't request it."""
@@ -212,18 +238,18 @@ class ResolvingNode:
         self.store.inventory.put_image(record)
         self.store.report_changes()
         self.pulls.record_image(name, record)
-        self.rule.record_image(name, record)
+        self.names.record_image(name, record)
 
     def _store_tag(self, image: TestImage, *, is_imported: bool) -> None:
         record = Image(NAME, image.target, self.clock.now, is_imported=is_imported)
         self.pulls.record_image(TAG, record)
-        self.rule.record_image(TAG, record)
+        self.names.record_image(TAG, record)
         self._stored_record = record
 
     def confirmation_age_s(self) -> float | None:
         """Return how long ago, as the mirror thinks, the registry resolved `TAG` to the image stored last."""
         assert self._stored_record is not None, "call `store_pulled_image` or `import_image` first"
-        return self.rule.confirmations.age_s(TAG, self._stored_record)
+        return self.names.confirmations.age_s(TAG, self._stored_record)
 
     def wait_until_kubelet_retries(self) -> None:
         self.pass_time(RETRY_PAUSE_S)
@@ -240,7 +266,7 @@ class ResolvingNode:
 
         self.clock.now += seconds
         self.pulls.poll_leases()
-        self.rule.watcher.update()
+        self.names.watcher.update()
         gevent.idle()
 
 

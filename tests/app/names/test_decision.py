@@ -17,9 +17,9 @@ import pytest
 from app.names.decision import (
     TagAction,
     TagRequest,
-    TagSetting,
     decide_on_arrival,
 )
+from app.names.policy import Policy
 from app.oci.entry import Entry
 
 # -- before the registry --
@@ -73,7 +73,7 @@ def test_a_request_that_begins_no_pull_is_not_checked() -> None:
 def test_an_immutable_tag_is_resolved_without_a_check_but_only_before_the_registry(
     entry: Entry, action: TagAction
 ) -> None:
-    assert decide_on_arrival(TagRequest(entry, TagSetting.IMMUTABLE)) is action
+    assert decide_on_arrival(TagRequest(entry, Policy.IMMUTABLE)) is action
 
 
 # -- nodes that can list the mirror only once, before the registry (`Entry.SINGLE`) --

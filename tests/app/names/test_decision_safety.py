@@ -24,11 +24,11 @@ from app.names.decision import (
     SecretState,
     TagAction,
     TagRequest,
-    TagSetting,
     decide_after_check,
     decide_on_arrival,
 )
-from app.names.rule import RESOLVER_BY_ACTION
+from app.names.policy import Policy
+from app.names.recorder import RESOLVER_BY_ACTION
 from app.oci.entry import Entry
 from app.outages.result import CheckReport, CheckResult
 from tests.app.outages.check_results import (
@@ -53,10 +53,11 @@ REQUEST_FLAGS = (
 
 
 def _all_requests() -> Iterator[TagRequest]:
-    for entry, setting in product(Entry, TagSetting):
+    policies = [policy for policy in Policy if not policy.is_excluded]
+    for entry, policy in product(Entry, policies):
         for values in product(BOOLEANS, repeat=len(REQUEST_FLAGS)):
             flags = dict(zip(REQUEST_FLAGS, values, strict=True))
-            yield TagRequest(entry, setting, **flags)
+            yield TagRequest(entry, policy, **flags)
 
 
 def _all_facts() -> Iterator[CheckFacts]:
@@ -107,14 +108,14 @@ def test_resolving_for_an_outage_also_needs_a_failure_of_the_latest_check() -> N
 
 
 @pytest.mark.parametrize(
-    ("action", "setting"),
+    ("action", "policies"),
     [
-        pytest.param(TagAction.RESOLVE_IMMUTABLE, TagSetting.IMMUTABLE, id="--immutable-tags"),
-        pytest.param(TagAction.RESOLVE_STALE, TagSetting.STALE, id="--stale-tags"),
+        pytest.param(TagAction.RESOLVE_IMMUTABLE, {Policy.IMMUTABLE, Policy.AIR_GAP}, id="--immutable-tags"),
+        pytest.param(TagAction.RESOLVE_STALE, {Policy.STALE, Policy.SHARED_AND_STALE}, id="--stale-tags"),
     ],
 )
-def test_resolving_without_an_outage_needs_its_option(action: TagAction, setting: TagSetting) -> None:
-    assert {request.setting for request, _ in _inputs_that_lead_to(action)} == {setting}
+def test_resolving_without_an_outage_needs_its_option(action: TagAction, policies: set[Policy]) -> None:
+    assert {request.policy for request, _ in _inputs_that_lead_to(action)} == policies
 
 
 def test_a_pods_secret_is_requested_only_when_the_check_of_its_failed_pull_was_turned_away() -> None:
@@ -130,7 +131,7 @@ def test_a_mutable_tag_skips_the_registry_only_in_two_kinds_of_outage() -> None:
     resolutions_by_cluster = list(RESOLVER_BY_ACTION)
 
     for request, facts in _inputs_that_lead_to(*resolutions_by_cluster):
-        if _has_come_back_from_registry(request) or request.setting is TagSetting.IMMUTABLE:
+        if _has_come_back_from_registry(request) or request.policy.skips_registry:
             continue
 
         # hosts.toml lists only the mirror and then the registry, at which an earlier pull has failed.
@@ -142,8 +143,9 @@ def test_a_mutable_tag_skips_the_registry_only_in_two_kinds_of_outage() -> None:
 
 def test_with_two_protocol_versions_only_an_immutable_tag_is_checked_or_resolved() -> None:
     for request in _all_requests():
-        if decide_on_arrival(replace(request, has_other_protocol=True)) is not TagAction.DECLINE:
-            assert request.setting is TagSetting.IMMUTABLE, request
+        action = decide_on_arrival(replace(request, has_other_protocol=True))
+        if action is TagAction.CHECK or action.is_resolution_by_cluster:
+            assert request.policy.skips_registry, request
 
 
 def test_a_digest_gets_the_same_decisions_as_a_tag() -> None:

@@ -13,9 +13,9 @@ from app.names.decision import (
     SecretState,
     TagAction,
     TagRequest,
-    TagSetting,
     decide_after_check,
 )
+from app.names.policy import Policy
 from app.oci.entry import Entry
 from app.outages.result import CheckReport
 from tests.app.outages.check_results import (
@@ -26,7 +26,7 @@ from tests.app.outages.check_results import (
 )
 
 #: containerd asks the mirror before the registry (`PLAIN`), and again (`LAST`) if it has got no digest there.
-REQUEST_BACK_FROM_REGISTRY = TagRequest(Entry.LAST, TagSetting.STALE)
+REQUEST_BACK_FROM_REGISTRY = TagRequest(Entry.LAST, Policy.STALE)
 #: A request is a retry if a failed attempt is at least this old. A request that comes sooner may be another pod's.
 RETRY_AGE_S = 8.0
 
@@ -52,7 +52,7 @@ def test_a_request_that_comes_too_soon_for_a_retry_must_wait_for_its_own_retry()
 
 def test_a_retry_must_try_the_registry_first_if_that_responds_again() -> None:
     """The registry has hung so far, so the mirror checks it before containerd goes there. The 401 is a response."""
-    before_registry = TagRequest(Entry.PLAIN, TagSetting.STALE, real_names_are_failing=True, registry_hangs=True)
+    before_registry = TagRequest(Entry.PLAIN, Policy.STALE, real_names_are_failing=True, registry_hangs=True)
     facts = CheckFacts(CheckReport(GOT_401), SecretState.NOT_ASKED, earlier_attempt_age_s=RETRY_AGE_S)
 
     assert decide_after_check(before_registry, facts) is TagAction.DECLINE

@@ -4,7 +4,7 @@ The mirror resolves a tag that matches `--immutable-tags` with the digest that s
 registry. If no node has a part of that image, each retry would get the same digest, and fail at the same part. So the
 mirror leaves the next pull to the registry.
 
-Here the digest is that of an index. `test_rule_immutable.py` has the images with a single manifest.
+Here the digest is that of an index. `test_resolver_immutable.py` has the images with a single manifest.
 """
 
 import pytest
@@ -17,7 +17,7 @@ from tests.app.names.resolving_node import (
     MakeNode,
     ResolvingNode,
     TagOutcome,
-    latest_at_holder,
+    content_at_holder,
 )
 
 AMD64 = build_image([b"amd64"], platform="linux/amd64")
@@ -27,7 +27,7 @@ INDEX = build_index({"linux/amd64": AMD64, "linux/arm64": ARM64})
 
 def _begin_pull_that_gets_the_index_from_the_cluster(node: ResolvingNode) -> None:
     node.create_lease()  # containerd's sign that a pull is running
-    node.rule.record_resolution(TAG, TagAction.RESOLVE_IMMUTABLE, latest_at_holder(INDEX))
+    node.record_resolution(TAG, TagAction.RESOLVE_IMMUTABLE, content_at_holder(INDEX))
     node.request_manifest(INDEX)
     node.store.put_blob(INDEX.top.content)
 

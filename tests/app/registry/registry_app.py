@@ -21,22 +21,16 @@ from flask.testing import FlaskClient
 from werkzeug.test import TestResponse
 
 from app.content.values import Descriptor
-from app.local.verifier import Verifier
-from app.names.lazy_caches import LazyCacheRule
-from app.names.rule import TagRule
 from app.oci.admission import Admission
-from app.oci.key import Digest, Key
-from app.registry.content import ContentHandler
-from app.registry.record import RequestRecorder
-from app.registry.tickets import Tickets
+from app.oci.key import Digest
 from app.registry.views import FastLayer, create_app
-from app.source import Body, Content, Interrupted, Query, SourceGone, Span
+from app.source import NO_TAG_STATE, Body, Content, Interrupted, Query, SourceGone, Span, TagState
 from app.telemetry.metrics import Metrics
 from app.transfer.uploads import Uploads
 from app.wsgi_contract import WsgiApp
-from lab.fakes.permissive import NoMonitor, NoPeers, make_admission, make_exclusions, make_local_source, make_uploads
+from lab.fakes.permissive import NoPeers, make_admission, make_uploads
 from lab.fakes.store import FakeStore
-from lab.fakes.upstream import make_tag_rule
+from lab.fakes.upstream import make_content_handler, make_names
 from lab.images import TestImage, build_image
 from tests.app.registry.iterable import with_iterable_bodies
 
@@ -79,6 +73,8 @@ class FakeContent:
     age_s: float | None = None
     manifest: bytes = b""
     names: tuple[str, ...] = ("node-3-a",)
+    tag_state: TagState = NO_TAG_STATE
+    holder: str = "node-3-a"
     is_gone: bool = False
     breaks_after: int | None = None
     bodies: list[FakeBody] = field(default_factory=list)
@@ -130,41 +126,26 @@ class RegistryApp:
     has_fast_layer: bool = False
     #: By default, uploads have no limits.
     uploads: Uploads | None = None
-    #: By default, the mirror resolves all tags itself.
-    tag_rule: TagRule | None = None
+    #: Those of `make_names`. By default, the mirror resolves all tags itself.
+    name_options: dict[str, Any] = field(default_factory=dict)
     admission: Admission = field(default_factory=make_admission)
 
     def client(
         self,
         *,
         default_registry: str = "docker.io",
-        exclusion: Callable[[Key, bool], str | None] | None = None,
         diagnose: Callable[[], Mapping[str, Any]] = dict,
     ) -> FlaskClient:
-        """Store `image` as `IMAGE_NAME`, build the app, and return a client for it.
-
-        `exclusion` returns why a name must not be served, or None. By default, all names are admitted.
-        """
+        """Store `image` as `IMAGE_NAME`, build the app, and return a client for it."""
         self.store.put_image(IMAGE_NAME, self.image, updated_at=1700000000.25)
 
-        tag_rule = self.tag_rule or make_tag_rule(self.store)
-        verifier = Verifier(self.store, self.metrics)
-        local_source = make_local_source(
-            self.store, verifier, confirmations=tag_rule.confirmations, admission=self.admission
+        self.names = make_names(
+            self.store, self.metrics, admission=self.admission, peers=self.peers, **self.name_options
         )
-        handler = ContentHandler(
-            local_sources=[local_source],
-            peers=self.peers,
-            recorder=RequestRecorder(self.metrics, ["docker.io"]),
-            default_registry=default_registry,
-            exclusions=make_exclusions(exclusion or make_admission().exclusion_reason),
-            uploads=self.uploads or make_uploads(self.metrics),
-            tag_rule=tag_rule,
-            lazy_cache_rule=LazyCacheRule(tag_rule.pulls, tag_rule.registries, self.peers),
-            registries=tag_rule.registries,
-            monitor=NoMonitor(),
-            tickets=Tickets(),
+        handler = make_content_handler(
+            self.names, default_registry=default_registry, uploads=self.uploads or make_uploads(self.metrics)
         )
+        self.test_requests = handler.test_requests
 
         app = create_app(handler, metrics=self.metrics, node_name="node-1", diagnose=diagnose)
         outermost: WsgiApp = FastLayer(handler, app.wsgi_app) if self.has_fast_layer else app.wsgi_app

@@ -10,10 +10,8 @@ Here the mirror's real code asks one fake peer. The rules for the choice are tes
 
 from gevent import socket
 
-from app.hosts.registries import DEFAULT
 from lab.fakes.peers import Behaviour, FakePeer, Request, serving, status
-from lab.fakes.permissive import make_air_gaps
-from lab.fakes.upstream import FakeUpstream, make_tag_rule
+from lab.fakes.upstream import FakeUpstream
 from lab.images import TestImage, build_image
 from tests.app.fetch.relaying_node import relaying_node
 from tests.app.registry.registry_app import RegistryApp
@@ -32,9 +30,8 @@ def test_the_refusal_names_the_config_that_a_peer_has_not_delivered() -> None:
     """Other refusals advise an import. That would not help here, since the mirror and the peer each have a build."""
     peers_build = build_image([b"another build"])
     with relaying_node(_peer_that_sends_manifest_but_no_config(peers_build)) as node:
-        node.source.air_gaps = make_air_gaps(DEFAULT)
-        tag_rule = make_tag_rule(node.store, upstream=FakeUpstream(is_air_gap=True))
-        client = RegistryApp(store=node.store, peers=node.source, tag_rule=tag_rule).client()
+        options = {"upstream": FakeUpstream(is_air_gap=True), "finder": node.finder}
+        client = RegistryApp(store=node.store, peers=node.source, name_options=options).client()
 
         response = client.head(
             "/v2/library/nginx/manifests/1.27?ns=docker.io", headers={"User-Agent": "containerd/v2.4.0"}

@@ -17,10 +17,10 @@ import json
 import gevent
 import pytest
 
-from app.oci.key import ALGORITHMS, Digest, Key, parse_image_name
+from app.oci.key import ALGORITHMS, DOCTOR_REGISTRY, Digest, parse_image_name
 from app.oci.media_types import DOCKER_LIST, DOCKER_MANIFEST, INDEX_TYPES, OCI_INDEX, OCI_MANIFEST
 from lab.fakes.permissive import make_admission
-from lab.fakes.upstream import FakeUpstream, make_tag_rule
+from lab.fakes.upstream import FakeUpstream
 from tests.app.registry.registry_app import (
     FROM_PEER,
     IMAGE_NAME,
@@ -249,9 +249,8 @@ def test_a_damaged_blob_gets_a_404_and_is_counted(mirror: RegistryApp) -> None:
 
 def test_only_mirrors_get_the_age_of_a_tag(mirror: RegistryApp) -> None:
     """The *age* is the time since the registry has confirmed the tag. Mirrors that disagree prefer the lower age."""
-    mirror.tag_rule = make_tag_rule(mirror.store)
-    mirror.tag_rule.confirmations.record_confirmation(parse_image_name(IMAGE_NAME), mirror.image.digest, 5.0)
     client = mirror.client()
+    mirror.names.confirmations.record_confirmation(parse_image_name(IMAGE_NAME), mirror.image.digest, 5.0)
     path = "/v2/library/nginx/manifests/1.27"
     assert float(client.head(path, headers=FROM_PEER).headers["Rykte-Tag-Age"]) > 0
     assert "Rykte-Tag-Age" not in client.head(path).headers
@@ -262,7 +261,7 @@ def test_only_mirrors_get_the_age_of_a_tag(mirror: RegistryApp) -> None:
 
 def test_a_mutable_tag_is_resolved_only_for_other_mirrors(mirror: RegistryApp) -> None:
     """The tag may have moved, so containerd must ask the registry. Other mirrors need our digest in an outage."""
-    mirror.tag_rule = make_tag_rule(mirror.store, immutable=MATCHES_NO_TAG)
+    mirror.name_options = {"immutable": MATCHES_NO_TAG}
     client = mirror.client()
     path = "/v2/library/nginx/manifests/"
 
@@ -291,12 +290,12 @@ def test_only_containerds_stalled_pull_causes_a_check_of_the_registry(
     clients have no next host, so their silence says nothing about the registry.
     """
     upstream = FakeUpstream()
-    mirror.tag_rule = make_tag_rule(mirror.store, immutable=MATCHES_NO_TAG, upstream=upstream)
+    mirror.name_options = {"immutable": MATCHES_NO_TAG, "upstream": upstream}
     response = mirror.client().open(f"/v2/library/nginx/manifests/absent{query}", method=method, headers=headers)
 
     # The client stays away for 10 s, which is long enough for a check.
     upstream.clock.now += 10
-    mirror.tag_rule.watcher.update()
+    mirror.names.watcher.update()
     gevent.idle()
 
     assert response.status_code == 404
@@ -304,7 +303,8 @@ def test_only_containerds_stalled_pull_causes_a_check_of_the_registry(
 
 
 def test_the_option_no_resolve_tags_leaves_only_digests_to_be_served(mirror: RegistryApp) -> None:
-    client = mirror.client(exclusion=make_admission(resolve_tags=False).exclusion_reason)
+    mirror.admission = make_admission(resolve_tags=False)
+    client = mirror.client()
 
     assert client.get("/v2/library/nginx/manifests/1.27").status_code == 404
     assert client.get(blob_path(b"layer one")).status_code == 200
@@ -312,7 +312,8 @@ def test_the_option_no_resolve_tags_leaves_only_digests_to_be_served(mirror: Reg
 
 def test_an_excluded_name_gets_a_404_and_counts_as_a_bypass(mirror: RegistryApp) -> None:
     """A *bypass* is a request that the operator's options leave to the registry."""
-    client = mirror.client(exclusion=lambda key, _: "private" if key.registry == "private.io" else None)
+    mirror.admission = make_admission(registries={"docker.io"})
+    client = mirror.client()
     response = client.get(blob_path(b"layer one") + "?ns=private.io")
     assert error_code(response) == "BLOB_UNKNOWN"
     assert client.get(blob_path(b"layer one") + "?ns=docker.io").status_code == 200
@@ -332,7 +333,7 @@ def test_a_strict_images_manifest_is_refused_under_any_path_or_name(
     The other blobs are shared.
     """
     mirror.admission = make_admission(strict=("docker.io/library/",))
-    client = mirror.client(exclusion=mirror.admission.exclusion_reason)
+    client = mirror.client()
     digest = mirror.image.digest
     config_digest = mirror.image.config.digest
 
@@ -350,12 +351,22 @@ def test_a_strict_images_manifest_is_refused_under_any_path_or_name(
 
 
 def test_a_request_without_ns_is_for_the_default_registry(mirror: RegistryApp) -> None:
-    requested_keys: list[Key] = []
-    client = mirror.client(
-        default_registry="ghcr.io",
-        exclusion=lambda key, _: requested_keys.append(key),  # returns None, so nothing is excluded
-    )
-    client.get(blob_path(b"layer one"))
-    client.get(blob_path(b"layer one") + "?ns=quay.io%3A5000")
+    client = mirror.client(default_registry="ghcr.io")
 
-    assert [key.registry for key in requested_keys] == ["ghcr.io", "quay.io:5000"]
+    client.get(blob_path(b"absent"))
+    client.get(blob_path(b"absent") + "?ns=quay.io%3A5000")
+
+    assert [query.key.registry for query in mirror.peers.queries] == ["ghcr.io", "quay.io:5000"]
+
+
+def test_the_doctors_latest_test_requests_are_remembered_and_never_sought(mirror: RegistryApp) -> None:
+    """Any client can send test requests, so their list must not grow without end."""
+    client = mirror.client()
+    digests = [f"sha256:{number:064x}" for number in range(100)]
+
+    statuses = {client.head(f"/v2/doctor/test/manifests/{each}?ns={DOCTOR_REGISTRY}").status_code for each in digests}
+    client.get(blob_path(b"layer one"))
+
+    assert statuses == {404}
+    assert mirror.peers.queries == []
+    assert list(mirror.test_requests) == digests[-64:]

@@ -8,26 +8,22 @@ The handler has `docker.io/library/nginx:1.27` with the image layer `layer one`,
 """
 
 import random
-from collections.abc import Callable
+import re
 from itertools import product
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from werkzeug.test import create_environ
 
 from app.access.headers import FORWARDED_BY
-from app.local.verifier import Verifier
-from app.names.lazy_caches import LazyCacheRule
-from app.names.rule import TagRule
 from app.oci.key import Digest, Key
 from app.registry.content import ContentHandler
-from app.registry.record import RequestRecorder
-from app.registry.tickets import Tickets
 from app.registry.views import FastLayer, create_app
 from app.telemetry.metrics import Metrics
-from lab.fakes.permissive import NoMonitor, NoPeers, make_exclusions, make_local_source, make_uploads
+from lab.fakes.permissive import make_admission
 from lab.fakes.store import FakeStore
-from lab.fakes.upstream import FakeUpstream, make_tag_rule
+from lab.fakes.upstream import FakeUpstream, make_content_handler, make_names
 from lab.images import build_image
 from tests.app.registry.iterable import with_iterable_bodies
 
@@ -62,32 +58,11 @@ def call_app(app: Any, method: str, url: str, headers: dict[str, str] | None = N
     return response
 
 
-def exclude_private_registry(key: Key, _is_manifest: bool) -> str | None:
-    return "private" if key.registry == "private.io" else None
-
-
-def make_handler(
-    metrics: Metrics,
-    *,
-    tag_rule: TagRule | None = None,
-    exclusion: Callable[[Key, bool], str | None] = exclude_private_registry,
-) -> ContentHandler:
+def make_handler(metrics: Metrics, *, upstream: FakeUpstream | None = None, **parts: Any) -> ContentHandler:
     store = FakeStore()
     store.put_image("docker.io/library/nginx:1.27", IMAGE)
-    tag_rule = tag_rule or make_tag_rule(store)
-    return ContentHandler(
-        local_sources=[make_local_source(store, Verifier(store, metrics))],
-        peers=NoPeers(),
-        recorder=RequestRecorder(metrics, ["docker.io"]),
-        default_registry="docker.io",
-        exclusions=make_exclusions(exclusion),
-        uploads=make_uploads(metrics),
-        tag_rule=tag_rule,
-        lazy_cache_rule=LazyCacheRule(tag_rule.pulls, tag_rule.registries, NoPeers()),
-        registries=tag_rule.registries,
-        monitor=NoMonitor(),
-        tickets=Tickets(),
-    )
+    admission = make_admission(filters=[re.compile(r"^private\.io/")])
+    return make_content_handler(make_names(store, metrics, upstream=upstream, admission=admission), **parts)
 
 
 def make_fast_layer_and_flask_app(**handler_options: Any) -> tuple[FastLayer, Any]:
@@ -100,7 +75,7 @@ def make_fast_layer_and_flask_app(**handler_options: Any) -> tuple[FastLayer, An
 @pytest.mark.parametrize("method", ["GET", "HEAD", "PUT"])
 def test_the_fast_layer_responds_exactly_as_flask_does(method: str) -> None:
     upstream = FakeUpstream()
-    fast_layer, flask_app = make_fast_layer_and_flask_app(tag_rule=make_tag_rule(FakeStore(), upstream=upstream))
+    fast_layer, flask_app = make_fast_layer_and_flask_app(upstream=upstream)
     path_parts = product(REPOSITORIES, ("manifests", "blobs", "tags"), DIGESTS + OTHER_REFERENCES)
     paths = [f"/v2/{repository}/{kind}/{reference}" for repository, kind, reference in path_parts]
     queries = ("", "?ns=docker.io", "?ns=private.io&x", "?ns=a&ns=b")
@@ -114,10 +89,10 @@ def test_the_fast_layer_responds_exactly_as_flask_does(method: str) -> None:
 
 
 def test_an_exception_gives_the_same_500_as_in_flask() -> None:
-    def raise_error(_key: Key, _is_manifest: bool) -> str | None:
+    def raise_error(_key: Key, is_manifest: bool) -> str | None:
         raise RuntimeError("a bug")
 
-    fast_layer, flask_app = make_fast_layer_and_flask_app(exclusion=raise_error)
+    fast_layer, flask_app = make_fast_layer_and_flask_app(admission=SimpleNamespace(exclusion_reason=raise_error))
     path = f"/v2/a/blobs/{Digest.of(b'layer one')}"
 
     response = call_app(fast_layer, "GET", path)

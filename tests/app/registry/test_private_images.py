@@ -19,11 +19,13 @@ from werkzeug.wrappers import Response
 
 from app.access.access import client_token
 from app.content.values import Image, PullSecret
+from app.fetch.search.tag_comparison import TagComparison
 from app.grants.grantees import EVERYBODY, NODE, grantee_of
 from app.oci.entry import Entry
 from app.oci.key import Digest
 from app.outages.result import CheckResult
-from app.source import HolderCounts, LatestTag
+from app.peers.probe import Hit
+from gossip.membership import Member, MemberState
 from lab.images import TestImage, build_image, build_index
 from tests.app.registry.registry_port import IMAGE, TAG, TOKEN_HEADERS, RegistryPort, parse_challenge
 
@@ -89,7 +91,7 @@ class Pull:
         record = Image(TAG.image_name, image.target, self._port.clock.now, is_new_from_cri=True)
         self._port.store.inventory.put_image(record)
         self._port.store.report_changes()
-        self._port.tag_rule.record_image(TAG, record)
+        self._port.names.record_image(TAG, record)
 
 
 # -- while the registry works --
@@ -100,7 +102,7 @@ def test_the_registry_gets_the_head_and_the_manifest_and_the_mirror_sends_the_la
     make_port: MakePort, reference: object
 ) -> None:
     port = make_port()
-    port.tag_rule.grants.record(DIGEST, EVERYBODY)  # it counts only in an outage
+    port.grants.record(DIGEST, EVERYBODY)  # it counts only in an outage
     pull = Pull(port)
 
     assert pull.resolve(reference).status_code == HEAD_DECLINED
@@ -171,7 +173,7 @@ def test_a_pull_logs_in_once_at_its_first_manifest_and_so_earns_a_grant(
     pull.store(index)
 
     assert pull.login_count == 1
-    assert port.tag_rule.grants.own_grantees(replace(TAG, reference=index.digest)) == grantees
+    assert port.grants.own_grantees(replace(TAG, reference=index.digest)) == grantees
 
 
 @pytest.mark.parametrize(
@@ -209,7 +211,7 @@ def test_in_an_outage_a_pod_with_a_grant_gets_the_image_and_its_manifest(
     make_port: MakePort, reference: object
 ) -> None:
     port = make_port()
-    port.tag_rule.grants.record(DIGEST, WITH_SECRET)
+    port.grants.record(DIGEST, WITH_SECRET)
     port.upstream.begin_outage(found_by_pull_of=TAG)
     pull = Pull(port, RIGHT_FORM)
 
@@ -223,7 +225,7 @@ def test_in_an_outage_a_pod_without_a_grant_gets_nothing_at_any_entry(
     make_port: MakePort, reference: object, form: bytes
 ) -> None:
     port = make_port()
-    port.tag_rule.grants.record(DIGEST, WITH_SECRET)
+    port.grants.record(DIGEST, WITH_SECRET)
     port.upstream.begin_outage(found_by_pull_of=TAG)
     assert Pull(port, RIGHT_FORM).resolve(reference).status_code == 200  # the owner's pod on the same node
     pull = Pull(port, form)
@@ -232,15 +234,15 @@ def test_in_an_outage_a_pod_without_a_grant_gets_nothing_at_any_entry(
     assert pull.resolve(reference, Entry.LAST).status_code == HEAD_DECLINED
 
     port.store.pulls.clear()  # containerd gives up, and ends its leases
-    port.tag_rule.pulls.poll_leases()
-    (refused,) = port.tag_rule.pulls.finished
+    port.names.pulls.poll_leases()
+    (refused,) = port.names.pulls.finished
     assert "no node has confirmed a grant" in refused.problem
 
 
 def test_the_login_for_a_check_also_finds_the_grant(make_port: MakePort) -> None:
     """The registry fails only behind its login, and containerd logs in only once in a pull."""
     port = make_port()
-    port.tag_rule.grants.record(DIGEST, WITH_SECRET)
+    port.grants.record(DIGEST, WITH_SECRET)
     port.upstream.result = CheckResult.DENIES
     port.upstream.result_by_password["right"] = CheckResult.SILENT
     pull = Pull(port, RIGHT_FORM)
@@ -251,13 +253,21 @@ def test_the_login_for_a_check_also_finds_the_grant(make_port: MakePort) -> None
 
 def test_a_tag_does_not_fall_back_to_an_older_image_that_has_a_grant(make_port: MakePort) -> None:
     port = make_port()
-    port.tag_rule.grants.record(DIGEST, EVERYBODY)
+    port.grants.record(DIGEST, EVERYBODY)
     port.upstream.begin_outage(found_by_pull_of=TAG)
     assert Pull(port).resolve("v1").status_code == 200
 
     # A peer has pulled the tag since, when it had moved to a private image.
     newer = port.peers.put(NEW_IMAGE.manifest.content, NEW_IMAGE.manifest.media_type)
-    port.peers.resolve = lambda *_arguments: LatestTag(newer, age_s=1.0, counts=HolderCounts())
+    peer = Member("peer", "10.0.0.1", 1, MemberState.ALIVE, {})
+
+    def compare_tag(_query, own_hit: Hit, _holder, _terms) -> TagComparison:
+        comparison = TagComparison(own_hit, [peer], [peer], lambda _digest: {}, port.clock())
+        comparison.record_answer(peer.name, Hit(newer.descriptor, age_s=1.0), port.clock())
+        return comparison
+
+    port.names.resolver.images.finder.compare_tag = compare_tag
+    port.peers.find_at = lambda *_arguments: newer
 
     assert Pull(port).resolve("v1").status_code == HEAD_DECLINED
 
@@ -282,7 +292,7 @@ def test_a_strict_registry_wins_over_grants_and_all_other_options(
     port = make_port(shared_prefixes=("",), immutable=".", stale=".")
     strict_tag = replace(TAG, registry="strict.test")
     port.store.put_image(strict_tag.image_name, IMAGE)
-    port.tag_rule.grants.record(replace(strict_tag, reference=IMAGE.digest), EVERYBODY)
+    port.grants.record(replace(strict_tag, reference=IMAGE.digest), EVERYBODY)
     port.upstream.begin_outage(found_by_pull_of=strict_tag)
     pull = Pull(port, RIGHT_FORM, registry="strict.test")
 

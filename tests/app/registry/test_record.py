@@ -30,7 +30,6 @@ from app.source import Content, Interrupted
 from app.telemetry.metrics import Metrics
 from lab.fakes.peers import query_for
 from lab.fakes.permissive import make_admission
-from lab.fakes.upstream import make_tag_rule
 from lab.waiting import wait_until, wait_until_equal
 from tests.app.registry.registry_app import FROM_PEER, IMAGE_NAME, MATCHES_NO_TAG, RegistryApp, blob_path
 
@@ -313,9 +312,9 @@ def test_the_log_line_names_the_peers_that_have_sent_the_body(mirror: RegistryAp
 
 def log_line_of_unserved_request(mirror: RegistryApp, method: str, path: str) -> Mapping[str, Any]:
     """Send a request to a mirror that resolves no tags, and serves only docker.io without the names with `secret`."""
-    admission = make_admission(registries={"docker.io"}, filters=(re.compile("secret"),))
-    mirror.tag_rule = make_tag_rule(mirror.store, immutable=MATCHES_NO_TAG)
-    client = mirror.client(exclusion=admission.exclusion_reason)
+    mirror.admission = make_admission(registries={"docker.io"}, filters=(re.compile("secret"),))
+    mirror.name_options = {"immutable": MATCHES_NO_TAG}
+    client = mirror.client()
     with capture_logs() as logs:
         client.open(path, method=method)
     (line,) = logs

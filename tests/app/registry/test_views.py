@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from app.oci.key import Key
 from app.registry.doctor import DOCTOR_PATH
 from tests.app.registry.registry_app import FROM_PEER, RegistryApp, blob_path, error_code
 
@@ -79,11 +78,13 @@ def test_other_methods_get_a_405_that_lists_the_allowed_ones(mirror: RegistryApp
 
 
 def test_an_exception_is_logged_and_ends_the_request_with_a_500(mirror: RegistryApp) -> None:
-    def broken(_key: Key, _is_manifest: bool) -> str | None:
+    def broken(_query: object) -> None:
         raise RuntimeError("a bug")
 
+    mirror.peers.find = broken
+
     with capture_logs() as logs:
-        response = mirror.client(exclusion=broken).get(blob_path(b"layer one"))
+        response = mirror.client().get(blob_path(b"a peer's layer"))
     assert response.status_code == 500
     assert error_code(response) == "UNKNOWN"
     assert "request failed" in [line["event"] for line in logs]

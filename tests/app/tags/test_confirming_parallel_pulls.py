@@ -1,4 +1,4 @@
-"""Tests for which of several running pulls confirms a tag. They drive `rule.py` and `confirmations.py`.
+"""Tests for which of several running pulls confirms a tag. They drive `recorder.py` and `confirmations.py`.
 
 While a registry is down, the cluster resolves a tag to the image that the registry has named most recently. So each
 mirror notes the tag's confirmation. The mirror never sees the registry's response, so it takes the beginning of the
@@ -63,7 +63,7 @@ def test_the_second_tag_of_one_image_is_confirmed_by_its_own_pull(node: Resolvin
 def test_a_pull_by_digest_at_the_same_time_does_not_prevent_the_confirmation(node: ResolvingNode) -> None:
     node.begin_pull(keeps_running=True)
     name_with_digest = replace(TAG, reference=NEW_IMAGE.digest)
-    node.rule.record_request(Query(Kind.MANIFEST, name_with_digest, begins_pull=True))
+    node.names.record_request(Query(Kind.MANIFEST, name_with_digest, begins_pull=True))
     node.request_manifest(NEW_IMAGE)
     node.pass_time(10)
 

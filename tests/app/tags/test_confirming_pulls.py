@@ -1,4 +1,4 @@
-"""Tests for which pulls confirm a tag, and at what time. They drive `rule.py` and `confirmations.py`.
+"""Tests for which pulls confirm a tag, and at what time. They drive `recorder.py` and `confirmations.py`.
 
 While a registry is down, two nodes may have different images for `nginx:main`. The cluster then picks the image that
 the registry has named most recently. So each mirror notes the tag's confirmation. If a pull begins at 12:00 and ends at
@@ -132,7 +132,7 @@ def test_a_rollback_by_hand_is_not_mistaken_for_a_pull_that_hangs(node: Resolvin
         node.end_all_pulls()
     node.store_record(TAG, record)
 
-    assert node.rule.confirmations.age_s(TAG, record) == (102 if is_reported_late else 101)
+    assert node.names.confirmations.age_s(TAG, record) == (102 if is_reported_late else 101)
 
 
 # -- outages: the cluster takes the digest from a node that has the image (a holder), not from the registry --

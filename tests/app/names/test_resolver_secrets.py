@@ -1,4 +1,4 @@
-"""Tests for when `TagRule` asks for a pod's pull secret, to find an outage that begins only after the login.
+"""Tests for when `NameResolver` asks for a pod's pull secret, to find an outage that begins only after the login.
 
 If the registry gives no digest, containerd comes back to the mirror at `Entry.LAST`. Some nodes list the mirror only
 once, as `Entry.SINGLE`.
@@ -135,7 +135,8 @@ def test_a_401_is_named_as_the_cause_only_if_the_check_had_the_secret(
     node.upstream.result = GOT_401
     node.upstream.error = "401 Unauthorized"
     query = Query(Kind.MANIFEST, tag, begins_pull=True, entry=Entry.LAST, containerd_major=2)
+    request = node.names.resolver.request_of(query, Pod(password="wrong", mirror_address=address))
 
-    _action, cause = node.rule.choose(query, Pod(password="wrong", mirror_address=address))
+    node.names.resolver.resolve(request)
 
-    assert cause == expected_cause
+    assert request.find_cause() == expected_cause

@@ -1,4 +1,4 @@
-"""Tests for `TagRule.terms_of`, which keeps a pull from undoing the import of an image from an archive.
+"""Tests for `ImageChooser.terms_of`, which keeps a pull from undoing the import of an image from an archive.
 
 The nodes resolve a tag that matches `--immutable-tags` among themselves, and prefer the image with the latest
 confirmation. An imported image has no confirmation, so another node's image from last week would beat an import from an
@@ -35,7 +35,7 @@ def _store_tag(node: ResolvingNode, *, has_import_annotation: bool, confirmed_s_
     """Store `TAG`, and record when the registry has confirmed it, if ever."""
     record = Image(NAME, OLD_IMAGE.target, updated_at=node.clock.now - STORED_S_AGO, is_imported=has_import_annotation)
     node.store.inventory.put_image(record)
-    node.rule.confirmations.record_confirmation(TAG, OLD_IMAGE.digest, confirmed_s_ago)
+    node.names.confirmations.record_confirmation(TAG, OLD_IMAGE.digest, confirmed_s_ago)
 
 
 @pytest.mark.parametrize(
@@ -53,8 +53,8 @@ def test_a_tag_counts_as_imported_if_it_has_the_annotation_or_was_never_confirme
 
     _store_tag(node, has_import_annotation=has_import_annotation, confirmed_s_ago=confirmed_s_ago)
 
-    assert node.rule.terms_of(TAG).import_age_s == import_age_s
-    assert node.rule.terms_of(TAG_ON_NO_NODE).import_age_s == NO_IMPORT
+    assert node.names.resolver.images.terms_of(TAG).import_age_s == import_age_s
+    assert node.names.resolver.images.terms_of(TAG_ON_NO_NODE).import_age_s == NO_IMPORT
 
 
 def test_a_tag_that_is_not_immutable_has_no_import_age(make_node: MakeNode) -> None:
@@ -62,5 +62,5 @@ def test_a_tag_that_is_not_immutable_has_no_import_age(make_node: MakeNode) -> N
 
     _store_tag(node, has_import_annotation=True, confirmed_s_ago=NEVER)
 
-    assert node.rule.terms_of(TAG).import_age_s == NO_IMPORT
-    assert node.rule.terms_of(TAG_ON_NO_NODE).import_age_s == NO_IMPORT
+    assert node.names.resolver.images.terms_of(TAG).import_age_s == NO_IMPORT
+    assert node.names.resolver.images.terms_of(TAG_ON_NO_NODE).import_age_s == NO_IMPORT

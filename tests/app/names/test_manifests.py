@@ -19,7 +19,6 @@ from tests.app.names.resolving_node import (
     MakeNode,
     ResolvingNode,
     content_at_holder,
-    latest_at_holder,
 )
 
 NAME = parse_image_name("a.test/shop/web:v1")
@@ -35,7 +34,7 @@ def _manifest(image: TestImage, name: Key = NAME) -> Key:
 def _begin_pull_that_the_cluster_resolves(node: ResolvingNode, image: TestImage) -> None:
     node.create_lease(keeps_running=True)
     node.pulls.record_request(Query(Kind.MANIFEST, NAME, begins_pull=True, entry=Entry.LAST))
-    node.rule.record_resolution(NAME, TagAction.RESOLVE_OUTAGE, latest_at_holder(image))
+    node.record_resolution(NAME, TagAction.RESOLVE_OUTAGE, content_at_holder(image))
 
 
 # -- while the registry works --
@@ -55,7 +54,7 @@ def test_a_registry_gets_the_download_of_a_manifest_unless_it_is_docker_hub(
     node = make_node()
     node.upstream.is_only_host = is_only_host
 
-    assert node.rule.needs_registry(_manifest(AMD64, parse_image_name(name))) is needs_registry
+    assert node.names.manifests.needs_registry(_manifest(AMD64, parse_image_name(name))) is needs_registry
 
 
 @pytest.mark.parametrize(
@@ -71,15 +70,15 @@ def test_a_registry_gets_the_download_of_a_manifest_unless_it_is_docker_hub(
 def test_only_immutable_digests_and_air_gaps_spare_the_registry_all_manifests(
     make_node: MakeNode, options: dict[str, object], needs_registry: bool
 ) -> None:
-    assert make_node(**options).rule.needs_registry(_manifest(AMD64)) is needs_registry
+    assert make_node(**options).names.manifests.needs_registry(_manifest(AMD64)) is needs_registry
 
 
 def test_an_index_that_the_mirror_serves_opens_nothing_unless_it_is_open_itself(make_node: MakeNode) -> None:
     node = make_node()
 
-    node.rule.record_manifest(_manifest(INDEX), content_at_holder(INDEX))
+    node.names.manifests.record_delivery(_manifest(INDEX), content_at_holder(INDEX))
 
-    assert node.rule.needs_registry(_manifest(AMD64))
+    assert node.names.manifests.needs_registry(_manifest(AMD64))
 
 
 # -- what a resolution by the cluster opens --
@@ -101,29 +100,28 @@ def test_the_cluster_opens_only_the_image_that_it_has_chosen(make_node: MakeNode
 
     _begin_pull_that_the_cluster_resolves(node, INDEX)
 
-    assert node.rule.needs_registry(manifest) is not is_open
+    assert node.names.manifests.needs_registry(manifest) is not is_open
 
 
 def test_the_manifests_of_an_index_in_the_nodes_own_store_are_opened(make_node: MakeNode) -> None:
     """containerd does not request an index that the node has."""
     node = make_node()
     node.store.put_blob(INDEX.top.content)
-    from_peer = latest_at_holder(INDEX)
-    own = replace(from_peer, content=replace(from_peer.content, manifest=b""))
+    own = replace(content_at_holder(INDEX), manifest=b"")
 
-    node.rule.record_resolution(NAME, TagAction.RESOLVE_OUTAGE, own)
+    node.record_resolution(NAME, TagAction.RESOLVE_OUTAGE, own)
 
-    assert not node.rule.needs_registry(_manifest(AMD64))
+    assert not node.names.manifests.needs_registry(_manifest(AMD64))
 
 
 def test_the_manifests_of_a_nested_index_are_opened_when_the_mirror_serves_it(make_node: MakeNode) -> None:
     node = make_node()
     _begin_pull_that_the_cluster_resolves(node, NESTED_INDEX)
-    assert not node.rule.needs_registry(_manifest(INDEX))
+    assert not node.names.manifests.needs_registry(_manifest(INDEX))
 
-    node.rule.record_manifest(_manifest(INDEX), content_at_holder(INDEX))
+    node.names.manifests.record_delivery(_manifest(INDEX), content_at_holder(INDEX))
 
-    assert not node.rule.needs_registry(_manifest(AMD64))
+    assert not node.names.manifests.needs_registry(_manifest(AMD64))
 
 
 # -- how long they stay open --
@@ -135,7 +133,7 @@ def test_a_manifest_stays_open_while_its_pull_waits_for_a_download_slot(make_nod
 
     node.pass_time(LONG_WAIT_S)
 
-    assert not node.rule.needs_registry(_manifest(AMD64))
+    assert not node.names.manifests.needs_registry(_manifest(AMD64))
 
 
 def test_a_waiting_pull_keeps_its_manifest_when_the_next_one_gets_another_image(make_node: MakeNode) -> None:
@@ -145,8 +143,8 @@ def test_a_waiting_pull_keeps_its_manifest_when_the_next_one_gets_another_image(
 
     _begin_pull_that_the_cluster_resolves(node, NEW_IMAGE)
 
-    assert not node.rule.needs_registry(_manifest(AMD64))
-    assert not node.rule.needs_registry(_manifest(NEW_IMAGE))
+    assert not node.names.manifests.needs_registry(_manifest(AMD64))
+    assert not node.names.manifests.needs_registry(_manifest(NEW_IMAGE))
 
 
 def test_the_registry_gets_the_manifests_again_after_the_pull_has_ended(make_node: MakeNode) -> None:
@@ -157,7 +155,7 @@ def test_the_registry_gets_the_manifests_again_after_the_pull_has_ended(make_nod
 
     node.begin_pull(NAME, keeps_running=True)  # the registry resolves this one
 
-    assert node.rule.needs_registry(_manifest(AMD64))
+    assert node.names.manifests.needs_registry(_manifest(AMD64))
 
 
 def test_a_later_resolution_does_not_open_the_image_of_an_ended_pull_again(make_node: MakeNode) -> None:
@@ -168,4 +166,4 @@ def test_a_later_resolution_does_not_open_the_image_of_an_ended_pull_again(make_
 
     _begin_pull_that_the_cluster_resolves(node, NEW_IMAGE)
 
-    assert node.rule.needs_registry(_manifest(AMD64))
+    assert node.names.manifests.needs_registry(_manifest(AMD64))

@@ -14,13 +14,11 @@ from dataclasses import replace
 
 import pytest
 
-from app.names.lazy_caches import LazyCacheRule
 from app.oci.entry import Entry
 from app.pulls.record import Origin
 from app.pulls.settings import PULL_RETRY_TIMEOUT_S
 from app.source import Client, Kind, Query
-from lab.fakes.permissive import NoPeers
-from lab.fakes.upstream import FakeUpstream
+from lab.fakes.upstream import FakeUpstream, make_names
 from tests.app.pulls.pulling_node import IMAGE, MB, TAG, PullingNode, query
 
 MANIFEST_REQUEST = query(Kind.MANIFEST, IMAGE.manifest.digest)
@@ -32,7 +30,7 @@ class NodeBehindCache(PullingNode):
     def __init__(self) -> None:
         super().__init__()
         self.upstream = FakeUpstream(clock=self.clock)
-        self.rule = LazyCacheRule(self.pulls, self.upstream.registries, NoPeers())
+        self.rule = replace(make_names(self.store, upstream=self.upstream).manifests, pulls=self.pulls)
 
     def fail_attempt_as_behind_a_lazy_cache(self) -> None:
         self.fail_attempt(manifest_from=Origin.PEERS, layer_from=Origin.REGISTRY, layer_bytes=0)

@@ -1,4 +1,4 @@
-"""Tests that `TagRule` lets the cluster resolve a name only for a pod with a *grant*, unless an option opens it.
+"""Tests that `NameResolver` lets the cluster resolve a name only for a pod with a *grant*, unless an option opens it.
 
 The node has `OLD_IMAGE` under `TAG`, and in these tests the registry shares nothing by `--shared-registry`.
 """
@@ -17,12 +17,18 @@ from tests.app.names.resolving_node import (
     TAG,
     MakeNode,
     Pod,
+    ResolvingNode,
     TagOutcome,
 )
 from tests.app.outages.check_results import GOT_401, GOT_429
 
 DIGEST = replace(TAG, reference=OLD_IMAGE.digest)
 WITH_SECRET = grantee_of(Pod("right").ask_for_secret(), DIGEST)
+
+
+def _pull_in_outage(node: ResolvingNode, pod: Pod | None) -> TagOutcome:
+    node.upstream.begin_outage(found_by_pull_of=TAG)
+    return node.pull_with_registry_error(pod=pod)
 
 
 @pytest.mark.parametrize("name", [TAG, DIGEST], ids=["tag", "digest"])
@@ -41,7 +47,7 @@ def test_in_an_outage_a_pod_needs_a_grant(
     make_node: MakeNode, name: Key, grantee: str, password: str, outcome: TagOutcome
 ) -> None:
     node = make_node(shared_prefixes=())
-    node.rule.grants.record(DIGEST, grantee)
+    node.grants.record(DIGEST, grantee)
     node.upstream.begin_outage(found_by_pull_of=TAG)
 
     assert node.pull_with_registry_error(name, pod=Pod(password)) is outcome
@@ -50,18 +56,21 @@ def test_in_an_outage_a_pod_needs_a_grant(
 @pytest.mark.parametrize("grantee", [EVERYBODY, NODE])
 def test_a_pod_is_not_asked_for_its_secret_if_it_needs_none(make_node: MakeNode, grantee: str) -> None:
     node = make_node(shared_prefixes=())
-    node.rule.grants.record(DIGEST, grantee)
+    node.grants.record(DIGEST, grantee)
     pod = Pod("right")
 
-    assert node.rule.find_missing_grant(TAG, OLD_IMAGE.digest, pod) is None
+    assert _pull_in_outage(node, pod) is TagOutcome.RESOLVED_IN_OUTAGE
     assert not pod.was_asked
 
 
 def test_the_grant_of_a_tags_old_image_does_not_cover_its_new_one(make_node: MakeNode) -> None:
     node = make_node(shared_prefixes=())
-    node.rule.grants.record(DIGEST, EVERYBODY)
+    node.grants.record(DIGEST, EVERYBODY)
 
-    assert node.rule.find_missing_grant(TAG, NEW_IMAGE.digest, Pod("right")) is not None
+    node.store.put_image(TAG.image_name, NEW_IMAGE)
+
+    assert _pull_in_outage(node, Pod("right")) is TagOutcome.LEFT_TO_REGISTRY
+    assert node.last_decline.reason == "no grant"
 
 
 @pytest.mark.parametrize(
@@ -76,9 +85,11 @@ def test_the_grant_of_a_tags_old_image_does_not_cover_its_new_one(make_node: Mak
 )
 def test_a_refusal_says_which_grant_is_missing(make_node: MakeNode, pod: Pod | None, ending: str) -> None:
     node = make_node(shared_prefixes=())
-    node.rule.grants.record(DIGEST, WITH_SECRET)
+    node.grants.record(DIGEST, WITH_SECRET)
 
-    assert node.rule.find_missing_grant(TAG, OLD_IMAGE.digest, pod).endswith(ending)
+    _pull_in_outage(node, pod)
+
+    assert node.last_decline.text.endswith(ending)
 
 
 # -- the options --
@@ -115,7 +126,7 @@ def test_a_shared_registry_still_decides_while_it_works(make_node: MakeNode, nam
 
 def test_a_stale_tag_does_not_give_a_private_image_to_a_pod_without_a_secret(make_node: MakeNode) -> None:
     node = make_node(stale=ALL_TAGS, shared_prefixes=())
-    node.rule.grants.record(DIGEST, WITH_SECRET)
+    node.grants.record(DIGEST, WITH_SECRET)
     node.upstream.result = GOT_401
 
     for _attempt in range(4):
@@ -125,7 +136,7 @@ def test_a_stale_tag_does_not_give_a_private_image_to_a_pod_without_a_secret(mak
 
 def test_a_stale_tag_is_resolved_for_the_retry_of_a_pod_with_a_grant(make_node: MakeNode) -> None:
     node = make_node(stale=ALL_TAGS, shared_prefixes=())
-    node.rule.grants.record(DIGEST, WITH_SECRET)
+    node.grants.record(DIGEST, WITH_SECRET)
     node.upstream.result = GOT_429
     node.pull_with_registry_error(pod=Pod("right"))
     node.wait_until_kubelet_retries()

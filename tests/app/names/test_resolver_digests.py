@@ -1,18 +1,17 @@
-"""Tests for how `TagRule` treats a pull by digest, and an upgrade in which the mirrors have two protocol versions.
+"""Tests for how `NameResolver` treats a pull by digest, and an upgrade in which the mirrors have two protocol versions.
 
 The registry approves a digest as it resolves a tag, so the cluster steps in only after the same proof of an outage. But
-a digest can't be old, so it also does if it can't ask all nodes. `test_rule_grants.py` shows which pods it then serves.
+a digest can't be old, so it also does if it can't ask all nodes.
+`test_resolver_grants.py` shows which pods it then serves.
 """
 
-import re
 from dataclasses import replace
 
 import gevent
 import pytest
 
-from app.names.rule import covers
 from app.oci.entry import Entry
-from app.oci.key import Key, parse_image_name
+from app.oci.key import Key
 from app.outages.result import CheckResult
 from tests.app.names.resolving_node import ALL_TAGS, NEW_IMAGE, OLD_IMAGE, TAG, MakeNode, Pod, TagOutcome
 from tests.app.outages.check_results import (
@@ -121,26 +120,6 @@ def test_in_an_air_gap_every_pod_gets_a_digest(make_node: MakeNode) -> None:
 
 
 @pytest.mark.parametrize(
-    ("pattern", "covers_digest"),
-    [
-        pytest.param(".", True, id="everything"),
-        pytest.param("@", True, id="all digests"),
-        pytest.param(r"^a\.test/shop/", True, id="a repository"),
-        pytest.param(r"^a\.test/other/", False, id="another repository"),
-        pytest.param("[0-9a-f]{40}$", False, id="commit hashes"),
-        pytest.param(":[0-9]", False, id="tags that begin with a digit"),
-        pytest.param("@$", False, id="only the bare repository"),
-    ],
-)
-def test_a_pattern_covers_a_digest_only_if_it_also_matches_the_bare_repository(
-    pattern: str, covers_digest: bool
-) -> None:
-    name = parse_image_name(f"a.test/shop/web@sha256:{'1' * 64}")
-
-    assert covers(re.compile(pattern), name) is covers_digest
-
-
-@pytest.mark.parametrize(
     ("pattern", "outcome"),
     [
         pytest.param("@", TagOutcome.RESOLVED_AS_IMMUTABLE, id="digests"),
@@ -188,7 +167,7 @@ def test_with_two_protocol_versions_the_cluster_resolves_only_digests_and_immuta
     make_node: MakeNode, name: Key, options: dict[str, str], outcome: TagOutcome
 ) -> None:
     node = make_node(**options)
-    node.rule.directory.has_other_protocol = True
+    node.names.resolver.images.directory.has_other_protocol = True
     node.upstream.begin_outage(found_by_pull_of=TAG)
 
     assert node.pull_with_registry_error(name) is outcome

@@ -1,4 +1,4 @@
-"""Tests for `TagRule`, which lets the cluster resolve a tag to a digest while the registry is down.
+"""Tests for `NameResolver`, which lets the cluster resolve a tag to a digest while the registry is down.
 
 Normally the registry resolves a tag, since only it knows whether the tag has moved. When the registry is down:
 

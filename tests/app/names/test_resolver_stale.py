@@ -1,4 +1,4 @@
-"""Tests for how `TagRule` treats *stale* tags: those that match `--stale-tags`.
+"""Tests for how `NameResolver` treats *stale* tags: those that match `--stale-tags`.
 
 For such a tag, the operator prefers an outdated image to none, even if the registry is not down. For example, a pull of
 `nginx:main` gets a 429, and the kubelet retries 10 s later. If the retry fails too, the mirror resolves the tag with
@@ -6,21 +6,18 @@ the digest that some node has. It never does so for a first attempt, since the p
 current image.
 
 The node has `OLD_IMAGE` under `TAG` (`nginx:main`), which each test pulls. The mirror learns the registry's error from
-a registry check, which gets `node.upstream.result`. `test_rule_stale_secrets.py` has the wrong secrets.
+a registry check, which gets `node.upstream.result`. `test_resolver_stale_secrets.py` has the wrong secrets.
 """
 
 import pytest
 
-from app.names.prediction import PullPredictor
 from app.oci.entry import Entry
-from app.oci.key import Digest
 from app.outages.result import CheckResult
 from lab.fakes.upstream import NO_TAG
 from tests.app.names.resolving_node import (
     ALL_TAGS,
     HOLDERS_CONFIRMATION_AGE_S,
     OLD_IMAGE,
-    TAG,
     MakeNode,
     Pod,
     TagOutcome,
@@ -55,9 +52,7 @@ def test_the_cluster_resolves_every_second_failing_attempt_of_a_stale_tag(
     node.upstream.result = result
 
     for outcome in outcomes:
-        predictor = PullPredictor(node.rule, TAG, Digest.of(b"image"), lacks_platform=False)
-        prediction = predictor.predict_resolver(is_down=False)  # what an operator is told about the next pull
-        assert prediction.cluster_resolves is (outcome is TagOutcome.RESOLVED_AS_STALE)
+        assert node.is_predicted_to_resolve() is (outcome is TagOutcome.RESOLVED_AS_STALE)
         assert node.pull_with_registry_error() is outcome
         node.wait_until_kubelet_retries()
 

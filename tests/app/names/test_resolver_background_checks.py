@@ -1,6 +1,6 @@
-"""Tests for how `TagRule` finds out whether a registry works.
+"""Tests for how `NameResolver` finds out whether a registry works.
 
-`TagRule` decides who tells containerd the digest of a tag: normally the registry, and in an outage the cluster. But the
+It decides who tells containerd the digest of a tag: normally the registry, and in an outage the cluster. But the
 mirror never sees the registry's responses, so it *watches* each pull that it has left to the registry. If containerd
 stores the image, the registry is up. If the pull still has no digest after 5 s, the mirror checks the registry in the
 background, to see the error.
@@ -69,7 +69,7 @@ def _leave_pull_by_digest_to_registry(node: ResolvingNode, image: TestImage) -> 
     query = Query(Kind.MANIFEST, replace(TAG, reference=image.digest), begins_pull=True)
     node.create_lease(keeps_running=True)  # it has no manifest, so the pull seems to wait for the registry
     node.pulls.record_request(query)
-    node.rule.record_decline(query)
+    node.names.record_decline(query)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Tests for how `TagRule` treats *immutable* tags: those that match the pattern of `--immutable-tags`.
+"""Tests for how `NameResolver` treats *immutable* tags: those that match the pattern of `--immutable-tags`.
 
 The operator promises that such a tag never moves. So the mirror resolves it at once, with the digest that some node of
 the cluster has, and containerd never asks the registry.
@@ -9,14 +9,12 @@ error only if the mirror leaves the tag to the registry. `PullPredictor` tells a
 
 import pytest
 
-from app.names.prediction import PullPredictor
 from app.oci.entry import Entry
-from app.oci.key import Digest, parse_image_name
+from app.oci.key import parse_image_name
 from tests.app.names.resolving_node import (
     ALL_TAGS,
     NEW_IMAGE,
     OLD_IMAGE,
-    TAG,
     TAG_ON_NO_NODE,
     MakeNode,
     TagOutcome,
@@ -37,9 +35,7 @@ def test_the_cluster_resolves_a_matching_immutable_tag_without_the_registry(
 ) -> None:
     node = make_node(immutable=pattern)
 
-    predictor = PullPredictor(node.rule, TAG, Digest.of(b"image"), lacks_platform=False)
-    prediction = predictor.predict_resolver(is_down=False)
-    assert prediction.cluster_resolves is (outcome is TagOutcome.RESOLVED_AS_IMMUTABLE)
+    assert node.is_predicted_to_resolve() is (outcome is TagOutcome.RESOLVED_AS_IMMUTABLE)
     assert node.request_tag(entry=Entry.PLAIN) is outcome  # containerd's first request
     assert node.upstream.checked == []  # the mirror has not asked the registry either
 
@@ -61,8 +57,10 @@ def test_an_immutable_tag_with_an_incomplete_image_counts_as_stale_for_ten_minut
     node.wait_until_kubelet_retries()
     assert node.pull_with_registry_error() is TagOutcome.RESOLVED_AS_STALE
 
-    # Other tags stay immutable. The rule decides that before the mirror searches for a node that has the tag.
-    assert node.pull_with_registry_error(TAG_ON_NO_NODE) is TagOutcome.RESOLVED_AS_IMMUTABLE
+    # Other tags stay immutable.
+    other_tag = parse_image_name("docker.io/library/nginx:other")
+    node.store.put_image(other_tag.image_name, NEW_IMAGE)
+    assert node.pull_with_registry_error(other_tag) is TagOutcome.RESOLVED_AS_IMMUTABLE
 
     node.pass_time(10 * 60)
     assert node.pull_with_registry_error() is TagOutcome.RESOLVED_AS_IMMUTABLE
@@ -114,5 +112,4 @@ def test_the_cluster_resolves_a_localhost_tag_only_in_an_air_gap(
     node.upstream.begin_outage(found_by_pull_of=tag)
 
     assert node.pull_with_registry_error(tag) is outcome
-    predictor = PullPredictor(node.rule, tag, Digest.of(b"image"), lacks_platform=False)
-    assert predictor.predict_resolver(is_down=False).cluster_resolves is is_air_gap
+    assert node.is_predicted_to_resolve(tag) is is_air_gap

@@ -1,6 +1,6 @@
 """Tests for which image a tag stands for in an air gap, where no registry can say so.
 
-There, operators import image archives on the nodes, so nodes may have different *builds* under one tag. `BuildChooser`
+There, operators import image archives on the nodes, so nodes may have different *builds* under one tag. `choose_leader`
 reads each build's manifest and config from a node that has it. The platform decides first, and then the latest import,
 whose time the pulled *copies* have too. The tag is refused if a running importer has another build for that platform.
 
@@ -18,12 +18,13 @@ import pytest
 from gevent import socket
 
 from app.content.builds import Build
-from app.fetch.search.builds import BuildChoice, BuildChooser, BuildUnknown
+from app.fetch.search.reader import ImageReader
 from app.fetch.search.tag_comparison import TagComparison
+from app.names.builds import choose_leader
 from app.oci.key import parse_image_name
 from app.oci.platform import runnable_platforms
 from app.peers.probe import Hit
-from app.source import NO_TAG_STATE, TagState
+from app.source import NO_TAG_STATE, BuildUnknown, TagRefusal, TagState
 from gossip.membership import Member, MemberState
 from lab.fakes.peers import FakePeer, Request, serving, status
 from lab.images import TestBlob, TestImage, build_image, build_index, build_manifest
@@ -71,7 +72,7 @@ def _finished_comparison(offers: Sequence[Offer]) -> TagComparison:
 
 def _choose(
     offers: Sequence[Offer], *, missing: Collection[TestBlob] = (), failing: Collection[TestBlob] = ()
-) -> tuple[TestImage, BuildChoice]:
+) -> tuple[TestImage, tuple[Build, TagRefusal | None]]:
     """Return the winning image and what the chooser says about it, if the offers come in this order.
 
     The fake node responds 404 for the `missing` blobs, and 500 for the `failing` ones.
@@ -89,17 +90,17 @@ def _choose(
 
     comparison = _finished_comparison(offers)
     with relaying_node(serve) as node:
-        choice = BuildChooser(node.store, node.finder).choose_leader(TAG, comparison)
+        choice = choose_leader(ImageReader(node.store, node.finder), TAG, comparison)
     winner = next(offer.image for offer in offers if offer.image.digest == comparison.leader.digest)
     return winner, choice
 
 
 def _assert_wins_in_either_order(winner: Offer, loser: Offer) -> None:
     for offers in permutations([winner, loser]):
-        chosen, choice = _choose(offers)
+        chosen, (_, refusal) = _choose(offers)
 
         assert chosen is winner.image
-        assert choice.refusal is None
+        assert refusal is None
 
 
 # -- The platform counts first --
@@ -179,24 +180,26 @@ def test_a_later_index_that_includes_this_platform_beats_an_earlier_image() -> N
 
 
 def test_importers_with_different_builds_are_named() -> None:
-    _, choice = _choose([Offer(OLD, 3600, IMPORT), Offer(NEW, 5, IMPORT), Offer(OLD, 3600), Offer(NEW, 9, IMPORT)])
+    _, (_, refusal) = _choose(
+        [Offer(OLD, 3600, IMPORT), Offer(NEW, 5, IMPORT), Offer(OLD, 3600), Offer(NEW, 9, IMPORT)]
+    )
 
-    assert str(choice.refusal) == (
+    assert str(refusal) == (
         f"nodes differ on this tag (node-x has {OLD.config.digest.hex[:12]},"
         f" peer-1 and peer-3 have {NEW.config.digest.hex[:12]}); import the build that you want on each of these"
     )
 
 
 def test_an_importer_of_an_earlier_build_also_contradicts_a_copy() -> None:
-    _, choice = _choose([Offer(NEW, 5), Offer(OLD, 3600, IMPORT)])
+    _, (_, refusal) = _choose([Offer(NEW, 5), Offer(OLD, 3600, IMPORT)])
 
-    assert f"(node-x has {NEW.config.digest.hex[:12]}, peer-1 has {OLD.config.digest.hex[:12]})" in choice.refusal.cause
+    assert f"(node-x has {NEW.config.digest.hex[:12]}, peer-1 has {OLD.config.digest.hex[:12]})" in refusal.cause
 
 
 def test_a_refusal_names_only_a_few_of_many_importers() -> None:
-    _, choice = _choose([Offer(NEW, 5, IMPORT), *[Offer(OLD, 3600, IMPORT)] * 9])
+    _, (_, refusal) = _choose([Offer(NEW, 5, IMPORT), *[Offer(OLD, 3600, IMPORT)] * 9])
 
-    assert "peer-1 and peer-2 and peer-3 and peer-4 and 5 more have" in choice.refusal.cause
+    assert "peer-1 and peer-2 and peer-3 and peer-4 and 5 more have" in refusal.cause
 
 
 def test_an_importer_for_another_platform_does_not_differ() -> None:
@@ -206,9 +209,9 @@ def test_an_importer_for_another_platform_does_not_differ() -> None:
 
 
 def test_importers_of_one_config_do_not_differ() -> None:
-    _, choice = _choose([Offer(NEW, 5, IMPORT), Offer(build_index({OWN_PLATFORM: NEW}), 3600, IMPORT)])
+    _, (_, refusal) = _choose([Offer(NEW, 5, IMPORT), Offer(build_index({OWN_PLATFORM: NEW}), 3600, IMPORT)])
 
-    assert choice.refusal is None
+    assert refusal is None
 
 
 def test_an_importer_keeps_its_own_digest_of_the_winning_build() -> None:
@@ -219,9 +222,9 @@ def test_an_importer_keeps_its_own_digest_of_the_winning_build() -> None:
 
 @pytest.mark.parametrize("others", [[], [Offer(OLD, 9000)]], ids=["alone", "beside an earlier build"])
 def test_a_build_is_refused_if_a_later_import_is_gone(others: list[Offer]) -> None:
-    _, choice = _choose([Offer(NEW, 3600, TagState(outdated_s=5)), *others])
+    _, (_, refusal) = _choose([Offer(NEW, 3600, TagState(outdated_s=5)), *others])
 
-    assert "another build was imported later" in choice.refusal.cause
+    assert "another build was imported later" in refusal.cause
 
 
 # -- A build with missing or unreadable parts never makes the node run an older build --
@@ -286,7 +289,7 @@ def test_a_lone_native_image_is_not_read() -> None:
 
     comparison = _finished_comparison([Offer(NEW, state=TagState(is_import=True, is_native=True))])
     with relaying_node(record_request) as node:
-        choice = BuildChooser(node.store, node.finder).choose_leader(TAG, comparison)
+        choice = choose_leader(ImageReader(node.store, node.finder), TAG, comparison)
 
-    assert choice == BuildChoice(Build(OWN_PLATFORM))
+    assert choice == (Build(OWN_PLATFORM), None)
     assert not requests
