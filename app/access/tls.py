@@ -1,4 +1,4 @@
-"""The certificates and settings of mutual TLS 1.3 between mirrors. `app/transfer/tls_socket.py` moves the bytes.
+"""The certificates and settings of mutual TLS 1.3 between mirrors. `app/net/tls_socket.py` moves the bytes.
 
 Each HTTP key gives one self-signed certificate, which is the only one that its holders show and trust. All nodes make
 the same bytes, and it never expires. So nobody issues or renews anything, and the nodes' clocks don't matter.

@@ -19,8 +19,8 @@ from gevent import socket, ssl  # obeys gevent's timeouts, even in commands wher
 from app.access.access import Access, server_name
 from app.access.tls import context_for
 from app.net.address import Address, host_port
+from app.net.tls_socket import HandshakeFailed
 from app.registry.doctor import LARGE_RESPONSE_PARAMETER
-from app.transfer.tls_socket import HandshakeFailed
 
 _RETRY_DELAY_S = 3.0
 _CHUNK_BYTES = 8192

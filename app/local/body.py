@@ -20,9 +20,10 @@ import gevent
 
 from app.content.values import Blob, StoreError
 from app.local.hashing import Verdict, Verification
+from app.net.tls_socket import AnySocket
 from app.source import Interrupted, Span
 from app.transfer.scheduler import FairScheduler
-from app.transfer.sockets import SLICE_BYTES, AnySocket, send_file, wait_writable
+from app.transfer.sockets import SLICE_BYTES, send_file, wait_writable
 
 #: Size of a body's tail, which is held back until the verdict. No client accepts a body without its end.
 TAIL_BYTES = 128 * 1024

@@ -1,1 +1,1 @@
-"""Network addresses, and requests to servers that are not mirrors."""
+"""Network addresses, the encrypted socket between mirrors, and requests to servers that are not mirrors."""

@@ -19,10 +19,10 @@ from gevent import socket
 from app.access.access import server_name
 from app.access.tls import context_for
 from app.net.address import Address, host_port
+from app.net.tls_socket import RECORD_BYTES, AnySocket, HandshakeFailed, TlsSocket
 from app.peers.errors import NoConnection, PeerError, Reason
 from app.peers.http_message import MessageError, ParsedHead, ResponseHead, read_head
-from app.transfer.sockets import AnySocket, is_quiet, read_arrived, send_all, tcp_of
-from app.transfer.tls_socket import RECORD_BYTES, HandshakeFailed, TlsSocket
+from app.transfer.sockets import is_quiet, read_arrived, send_all, tcp_of
 from gossip.membership import Member
 
 _RECEIVE_BYTES = 16 * 1024

@@ -31,10 +31,10 @@ from gunicorn.http import errors, wsgi
 from gunicorn.http.parser import RequestParser
 
 from app.access.tls import context_for
+from app.net.tls_socket import AnySocket, HandshakeFailed, TlsSocket
 from app.server.plain_head import SocketAddress, base_environ, parse_plain_head
 from app.source import Interrupted
-from app.transfer.sockets import AnySocket, close_gracefully, has_left, has_unread_bytes, send_all, tcp_of
-from app.transfer.tls_socket import HandshakeFailed, TlsSocket
+from app.transfer.sockets import close_gracefully, has_left, has_unread_bytes, send_all, tcp_of
 from app.wsgi_contract import ADMITTED, CLIENT_LEFT, PEER_KEY, WsgiApp
 
 #: Gets the first bytes of a TLS handshake, and the `base_environ`. Returns the HTTP key for it, or None to decline it.

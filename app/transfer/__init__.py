@@ -19,7 +19,8 @@ A body from this node's store (`app/local/body.py`) does the same with `send_fil
 1. `uploads.py` decides whether a peer may have a body now, and `pacing.py` limits the speed of those that run.
 2. `scheduler.py` says whose slice comes next.
 3. `sockets.py` has the system calls that move the bytes, and those that open and close sockets.
-4. `tls_socket.py` moves them between mirrors, where they are encrypted.
+
+Between mirrors, the socket is encrypted (`app/net/tls_socket.py`).
 
 **Terms.**
 

@@ -12,7 +12,7 @@ from socket import IPPROTO_TCP, SOL_SOCKET
 
 import structlog
 
-from app.transfer.sockets import AnySocket
+from app.net.tls_socket import AnySocket
 
 #: Limits the rate of a TCP socket, since Linux 4.13 with any queueing discipline. Python has no name for this option.
 _SO_MAX_PACING_RATE = 47

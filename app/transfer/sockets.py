@@ -13,10 +13,7 @@ from gevent import socket
 from gevent.socket import wait_write
 
 from app.net.address import Address
-from app.transfer.tls_socket import TlsSocket
-
-#: That of containerd is plain. That of a peer has TLS, unless the cluster has no key.
-type AnySocket = socket.socket | TlsSocket
+from app.net.tls_socket import AnySocket, TlsSocket
 
 #: The usual size of a slice. Other requests run between two slices, and with eight streams they wait 4 ms at p99. We
 #: accept that, because slices of half this size cost two thirds more CPU time (measured).

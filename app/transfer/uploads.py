@@ -25,10 +25,10 @@ from typing import Protocol
 from gevent.lock import DummySemaphore, Semaphore
 
 from app.limits import DOWNLOAD_SLOTS, SMALL_BYTES
+from app.net.tls_socket import AnySocket
 from app.source import Body
 from app.telemetry.metrics import Metrics
 from app.transfer.pacing import UploadPacer
-from app.transfer.sockets import AnySocket
 
 #: Content up to this size needs no slot. The upstream registry sends it so quickly that the peer would soon go there
 #: instead of waiting for us.

@@ -18,10 +18,9 @@ from app.access.tls import context_for
 from app.directory import antientropy
 from app.directory.antientropy import COMPARE, FILTERS, MAX_RESPONSE_BYTES
 from app.directory.versions import FilterSnapshot, Origin, Version
+from app.net.tls_socket import AnySocket, TlsSocket
 from app.peers.client import Peers
 from app.peers.errors import PeerError
-from app.transfer.sockets import AnySocket
-from app.transfer.tls_socket import TlsSocket
 from bench.overhead.puppets import Puppet
 from gossip.membership import Member, MemberState
 from lab.loopback.mirrors import LoopbackNode

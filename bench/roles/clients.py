@@ -37,11 +37,11 @@ from app.herd.settings import (
     MAX_LONG_POLL_S,
 )
 from app.net.address import Address, host_port
+from app.net.tls_socket import RECORD_BYTES, TlsSocket
 from app.oci.key import Digest
 from app.peers.client import Peers
 from app.peers.http_message import read_head, write_request
 from app.peers.messages import PeerMessage, parse_message
-from app.transfer.tls_socket import RECORD_BYTES, TlsSocket
 from bench.overhead.puppets import Puppet
 
 REGISTRY = "registry.example"

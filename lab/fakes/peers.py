@@ -23,11 +23,11 @@ from gevent.pool import Pool
 from gevent.server import StreamServer
 
 from app.access.tls import context_for
+from app.net.tls_socket import AnySocket, TlsSocket
 from app.oci.key import Digest, Key
 from app.server.connection import TLS_HANDSHAKE
 from app.source import Kind, Query
-from app.transfer.sockets import AnySocket, shut_down
-from app.transfer.tls_socket import TlsSocket
+from app.transfer.sockets import shut_down
 from gossip.membership import Member, MemberState
 from lab.loopback.engines import fresh_host
 

@@ -19,9 +19,10 @@ from app.fetch import settings
 from app.fetch.bodies.budget import ByteBudget
 from app.fetch.fetch import Fetch
 from app.fetch.rejections import Rejections
+from app.net.tls_socket import AnySocket
 from app.source import Interrupted, Span
 from app.transfer.scheduler import FairScheduler
-from app.transfer.sockets import AnySocket, send_all
+from app.transfer.sockets import send_all
 from gossip.membership import Member
 
 #: Each body has a buffer of this size. It fits into the processor's cache.

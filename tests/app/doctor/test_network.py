@@ -18,7 +18,7 @@ from gevent.server import StreamServer
 from app.access.access import Access
 from app.doctor.network import Identity, Network, try_request
 from app.net.address import Address
-from app.transfer.tls_socket import TlsSocket
+from app.net.tls_socket import TlsSocket
 from lab.fakes.peers import KEY, FakePeer, status
 
 NO_KEYS = Access(keys=(), clock=lambda: 0.0)

@@ -21,10 +21,10 @@ from gevent.server import StreamServer
 
 from app.access.access import Access
 from app.access.headers import FORWARDED_BY
+from app.net.tls_socket import RECORD_BYTES
 from app.peers.client import Peers
 from app.peers.errors import Declined, PeerError
 from app.transfer.sockets import tcp_of
-from app.transfer.tls_socket import RECORD_BYTES
 from gossip.membership import Member
 from lab.fakes import peers as fake_peers
 from lab.fakes.peers import Behaviour, Breaking, FakePeer

@@ -23,7 +23,7 @@ from gevent import ssl
 from gevent.socket import socket
 
 import app.access.tls
-from app.transfer.tls_socket import TlsSocket
+from app.net.tls_socket import TlsSocket
 
 #: A record of the handshake begins with these bytes, and then has two for its length (RFC 8446 §5.1).
 _RECORD_START = b"\x16\x03\x01"

@@ -14,8 +14,8 @@ from gevent import socket
 from gevent.pool import Group
 
 from app.access.tls import context_for
+from app.net.tls_socket import RECORD_BYTES, TlsSocket
 from app.transfer.sockets import close_gracefully, has_left, is_quiet, shut_down, wait_writable
-from app.transfer.tls_socket import RECORD_BYTES, TlsSocket
 
 KEY = bytes(32)
 TIMEOUT_S = 10

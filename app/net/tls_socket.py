@@ -186,3 +186,7 @@ def _clear_error_queue() -> None:
 @cache
 def _spare_context() -> ssl.SSLContext:
     return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+
+
+#: That of containerd is plain. That of a peer has TLS, unless the cluster has no key.
+type AnySocket = socket | TlsSocket
