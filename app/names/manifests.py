@@ -40,88 +40,59 @@ from dataclasses import dataclass, replace
 from app.content.store import ContentStore
 from app.content.values import StoreError
 from app.content.walk import to_manifest
-from app.limited_dict import LimitedDict
 from app.names.policy import Policies
+from app.names.resolutions import RESOLUTION_TTL_S, ClusterResolutions, Resolution
 from app.oci.entry import Entry
-from app.oci.key import Digest, Key
+from app.oci.key import Key
 from app.outages.registries import Registries
 from app.pulls.record import Origin, Pull
 from app.pulls.table import Pulls
 from app.source import Content, Kind, Query, Source
 
-#: For this long after the cluster has resolved a name, its manifests stay open even if we see no lease of its pull.
-_OPEN_TTL_S = 60.0
-#: Maximum number of names whose manifests are open, and of manifests for each name.
-_MAX_OPENINGS = 1024
-_MAX_MANIFESTS = 256
 
-
-@dataclass(slots=True)
-class _Opening:
-    opened_at: float
-    manifests: set[Digest]
-
-
-@dataclass(eq=False)
+@dataclass(frozen=True, slots=True)
 class ManifestRule:
-    """Says who sends a manifest, and remembers the open ones.
-
-    Each `manifest` is a `Key` with a digest, and `clock` is monotonic.
-    """
+    """Says who sends a manifest. Each `manifest` is a `Key` with a digest, and `clock` is monotonic."""
 
     policies: Policies
+    resolutions: ClusterResolutions
     store: ContentStore
     pulls: Pulls
     registries: Registries
     peers: Source
     clock: Callable[[], float]
 
-    def __post_init__(self) -> None:
-        self._openings: LimitedDict[Key, _Opening] = LimitedDict(_MAX_OPENINGS)
-
     def needs_registry(self, manifest: Key) -> bool:
         """Return whether the download of this manifest must go to the registry."""
-        if self.policies.of(manifest).skips_registry or self._find_opening(manifest) is not None:
+        if self.policies.of(manifest).skips_registry or self._resolutions_in_use(manifest):
             return False
         return not self.registries.checker.leads_only_to_docker_hub(manifest)
 
-    def record_resolution(self, name: Key, target: Content) -> None:
-        """Open the target to which the cluster has resolved this name, and the manifests that it lists."""
-        # An earlier pull of the name may have got another digest, and still wait for a download slot.
-        earlier = self._openings.get(name)
-        opening = earlier if earlier and self._is_in_use(name, earlier) else _Opening(self.clock(), set())
-        opening.opened_at = self.clock()
-        self._openings[name] = opening
-        self._open(opening, target)
-
-    def record_delivery(self, manifest: Key, content: Content) -> None:
-        """Record that the mirror serves this manifest. If it is an open index, the manifests below it are open too."""
-        if opening := self._find_opening(manifest):
-            self._open(opening, content)
-
-    def _open(self, opening: _Opening, content: Content) -> None:
+    def open_children(self, name: Key, content: Content) -> None:
+        """If this content of the name's repository is an open index, open the manifests that it lists."""
         digest = content.descriptor.digest
-        opening.manifests.add(digest)
+        resolutions = self._resolutions_in_use(replace(name, reference=digest))
+        if not resolutions:
+            return
 
         with suppress(StoreError):
             manifest = to_manifest(content.manifest) if content.manifest else self.store.load_manifest(digest)
             if manifest is not None and manifest.is_index:
-                room = max(0, _MAX_MANIFESTS - len(opening.manifests))
-                opening.manifests.update(child.digest for child in manifest.children[:room])
+                for resolution in resolutions:
+                    resolution.open([child.digest for child in manifest.children])
 
-    def _find_opening(self, manifest: Key) -> _Opening | None:
-        for name, opening in self._openings.items():
-            is_match = manifest.reference in opening.manifests and name.repository_name == manifest.repository_name
-            if is_match and self._is_in_use(name, opening):
-                return opening
-        return None
+    def _resolutions_in_use(self, manifest: Key) -> list[Resolution]:
+        """Return the resolutions that keep this manifest open."""
+        return [resolution for resolution in self.resolutions.opening(manifest) if self._is_in_use(resolution)]
 
-    def _is_in_use(self, name: Key, opening: _Opening) -> bool:
-        # A pull can wait for a download slot for minutes, and the registry may still be down then.
-        is_still_pulled = any(
-            request.resolution.resolver != "registry" for request in self.pulls.leases.requests_of(name)
-        )
-        return is_still_pulled or self.clock() - opening.opened_at < _OPEN_TTL_S
+    def _is_in_use(self, resolution: Resolution) -> bool:
+        if self.clock() - resolution.at < RESOLUTION_TTL_S:
+            return True
+
+        # A pull can wait for a download slot for minutes, and the registry may still be down then. A pull that has
+        # begun since does not count, or all images that the name has ever had would stay open.
+        requests = self.pulls.leases.requests_of(resolution.name)
+        return any(request.at <= resolution.at and request.resolution.resolver != "registry" for request in requests)
 
     # -- lazy caches. Case: `test_a_pull_from_a_lazy_cache_works_at_the_second_attempt` --
 

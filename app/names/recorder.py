@@ -93,9 +93,8 @@ class NameRecorder:
         if resolved.grantee is not None:
             self.resolver.grants.record_admission(replace(name, reference=digest), resolved.grantee)
 
-        # The manifests come first. Otherwise this pull would count as an earlier one that still needs its manifests,
-        # and all images that the name has ever had would stay open.
-        self.manifests.record_resolution(name, image.found.content)
+        self._resolutions.record_resolution(name, digest)
+        self.manifests.open_children(name, image.found.content)
         self.pulls.record_resolution(name, TagResolution(RESOLVER_BY_ACTION[resolved.action], age_s))
         self._registries.record_existence(name)
         if isinstance(name.reference, Digest):
@@ -108,7 +107,6 @@ class NameRecorder:
         if image.outdated_s is not None:  # the copy of an outdated image must not seem to be a current one
             marked_at = self.confirmations.clock() - (image.outdated_s + waited_s)
             self.confirmations.record_time(TagEvent.OUTDATED, name, digest, marked_at)
-        self._resolutions.record_resolution(name, digest)
 
         confirmed_s_ago = None if age_s is None else round(age_s)
         details = {"digest": str(digest), "confirmed_s_ago": confirmed_s_ago, **asdict(image.counts)}

@@ -76,7 +76,7 @@ def test_only_immutable_digests_and_air_gaps_spare_the_registry_all_manifests(
 def test_an_index_that_the_mirror_serves_opens_nothing_unless_it_is_open_itself(make_node: MakeNode) -> None:
     node = make_node()
 
-    node.names.manifests.record_delivery(_manifest(INDEX), content_at_holder(INDEX))
+    node.names.manifests.open_children(_manifest(INDEX), content_at_holder(INDEX))
 
     assert node.names.manifests.needs_registry(_manifest(AMD64))
 
@@ -119,7 +119,7 @@ def test_the_manifests_of_a_nested_index_are_opened_when_the_mirror_serves_it(ma
     _begin_pull_that_the_cluster_resolves(node, NESTED_INDEX)
     assert not node.names.manifests.needs_registry(_manifest(INDEX))
 
-    node.names.manifests.record_delivery(_manifest(INDEX), content_at_holder(INDEX))
+    node.names.manifests.open_children(_manifest(INDEX), content_at_holder(INDEX))
 
     assert not node.names.manifests.needs_registry(_manifest(AMD64))
 
