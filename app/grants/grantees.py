@@ -12,7 +12,9 @@ from app.oci.key import Key
 class Pods(StrEnum):
     """The grantees that need no pull secret. Their values stand in labels and claims."""
 
-    EVERYBODY = "everybody"
+    #: Not "everybody", which 0.1.0-rc.5 also gives to a private image if a host responds 200 to every request. We
+    #: ignore its labels and claims with that name, and leave the labels for a rollback.
+    EVERYBODY = "anybody"
     #: All pods of the nodes that have this node's identity at the registry.
     NODE = "node"
 

@@ -54,7 +54,7 @@ def _label_prefix(image: Key) -> str:
 
 def _claim_of_public_repository(repository_name: str) -> str:
     """Return the claim that some image of the repository is public. It is no grant, and opens no image."""
-    return f"public {repository_name}"
+    return f"repository {repository_name} {EVERYBODY}"
 
 
 @dataclass(eq=False)

@@ -180,6 +180,8 @@ class GrantingNode:
         for signal in tracker.blob_arrived, tracker.blob_renamed, tracker.blob_removed:
             signal.connect(self.grants.advertise)
         self.store.start(tracker)
+        for image in self.store.inventory.images():  # a new process gets them all from its first listing
+            tracker.image_named.send(parse_image_name(image.name), image)
 
         self.grants.start()
         gevent.sleep(0.001)  # it reads the exchange directory
