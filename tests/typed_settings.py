@@ -104,3 +104,20 @@ MISTAKEN_REGISTRIES = {
     "the website of Docker Hub": "https://hub.docker.com",
     "a host of Docker Hub that is no registry": "hub.docker.io",
 }
+
+#: What people write in place of the key of a label.
+MISTAKEN_LABEL_KEYS = {
+    "nothing": "",
+    "a value": "example.com/group=a",
+    "a value as in YAML": "example.com/group: a",
+    "a list with commas": "group,team",
+    "a list with blanks": "group team",
+    "a blank at the end": "group ",
+    "the line break of a block scalar": "group\n",
+    "dots escaped as for --set": r"example\.com/group",
+    "a wildcard": "example.com/*",
+    "only the domain": "example.com/",
+    "a domain in capitals": "Example.com/group",
+    "two slashes": "example.com/nodes/group",
+    "a name that is too long": "g" * 64,
+}

@@ -2,6 +2,7 @@
 
 import os
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from app.hosts.atomic import FileSystem
@@ -44,8 +45,19 @@ def read_for_parsing(file: Path) -> bytes:
 
 def read_routes(certs_dir: Path, headers: RegistryHeaders = NO_HEADERS) -> dict[str, Route]:
     """Return where each hosts.toml sends containerd, by the name of its directory."""
-    contents = read_hosts_files(certs_dir)
-    return {name: parse_route(name, content, headers).route for name, content in contents.items()}
+    return {
+        name: parse_route(name, content, headers, partial(_read_certificate, certs_dir / name)).route
+        for name, content in read_hosts_files(certs_dir).items()
+    }
+
+
+def _read_certificate(directory: Path, path: str) -> bytes | None:
+    """Return the content of a file that this directory's hosts.toml names, or None if it can't be read."""
+    try:
+        # Opening a pipe would wait for its writer.
+        return read_for_parsing(directory / path) if (directory / path).is_file() else None
+    except OSError:
+        return None
 
 
 def find_dangling_link(directory: Path) -> Path | None:

@@ -38,6 +38,9 @@
     {{- fail (printf "%s has no effect if resolveTags is false: remove one of them" $name) -}}
   {{- end -}}
 {{- end -}}
+{{- if and $v.topology.poolLabels (not (and (include "rykte.readsPool" .) $v.containerd.hosts.write)) -}}
+  {{- fail "topology.poolLabels has no effect if topology.poolFromAPI or containerd.hosts.write is false: remove it, or set both to true" -}}
+{{- end -}}
 {{- if and $v.gossip.key $v.gossip.existingSecret -}}
   {{- fail "gossip.key and gossip.existingSecret are both set: remove one of them" -}}
 {{- end -}}
@@ -93,6 +96,7 @@
   (list "mirroredRegistries" $v.mirroredRegistries (printf "^(_default|(https?://)?%s)$" $host) "write a host such as registry.example:5000, without a path. An empty list means all registries")
   (list "strictRegistries" $v.strictRegistries $prefix $prefixAdvice)
   (list "sharedRegistries" $v.sharedRegistries $prefix $prefixAdvice)
+  (list "topology.poolLabels" $v.topology.poolLabels "^([a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?/)?[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?$" "write the key of one label, such as example.com/node-group, without a value")
   (list "containerd.hosts.additionalMirrors" $v.containerd.hosts.additionalMirrors "^https?://\\S+( +\\{.*\\})?$" "write a URL such as https://harbor.example/v2/hub")
 -}}
   {{- $check := . -}}

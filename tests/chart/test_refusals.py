@@ -5,6 +5,7 @@ import re
 import pytest
 
 from lab.kubernetes.helm import refusal
+from tests.typed_settings import MISTAKEN_LABEL_KEYS
 
 pytestmark = pytest.mark.helm
 
@@ -85,6 +86,18 @@ REFUSED = {
     "an additional mirror without a scheme": (
         {"containerd.hosts.additionalMirrors": ["cache.test/v2/hub"]},
         "additionalMirrors has the invalid entry cache.test/v2/hub: write a URL",
+    ),
+    **{
+        f"a pool's label with {name}": ({"topology.poolLabels": [text]}, "write the key of one label")
+        for name, text in MISTAKEN_LABEL_KEYS.items()
+    },
+    "a pool's label that nobody reads": (
+        {"topology.poolLabels": ["group"], "topology.poolFromAPI": False},
+        "topology.poolLabels has no effect",
+    ),
+    "a pool's label without watch-hosts": (
+        {"topology.poolLabels": ["group"], "containerd.hosts.write": False},
+        "topology.poolLabels has no effect",
     ),
     "a wildcard instead of a regular expression": ({"immutableTags": "*"}, "immutableTags has the invalid entry"),
     "a filter that begins with a wildcard": ({"registryFilters": ["*:latest"]}, "write a regular expression"),

@@ -11,6 +11,8 @@ from lab.fakes.kubernetes import FakeKubernetes, write_account
 from tests.app.kubernetes.tls_server import serve_over_tls
 
 NODE_PATH = "/api/v1/nodes/n1"
+AKS = {"kubernetes.azure.com/cluster": "MC_shop", "kubernetes.azure.com/kubelet-identity-client-id": "1234"}
+AKS_POOL = "kubernetes.azure.com/kubelet-identity-client-id=1234"
 
 
 @pytest.fixture
@@ -38,7 +40,18 @@ def api(server: FakeKubernetes, tmp_path: Path) -> Iterator[KubernetesApi]:
         pytest.param({"karpenter.sh/nodepool": "a"}, "karpenter.sh/nodepool=a", id="Karpenter without that label"),
         pytest.param({"cloud.google.com/gke-nodepool": "a"}, "cloud.google.com/gke-nodepool=a", id="GKE"),
         pytest.param({"kops.k8s.io/instancegroup": "a"}, "kops.k8s.io/instancegroup=a", id="kOps"),
-        pytest.param({"kubernetes.azure.com/agentpool": "a"}, "", id="AKS has one identity"),
+        pytest.param({**AKS, "kubernetes.azure.com/agentpool": "a"}, AKS_POOL, id="AKS"),
+        pytest.param({**AKS, "karpenter.sh/nodepool": "a"}, AKS_POOL, id="AKS with auto-provisioning"),
+        pytest.param(
+            {**AKS, "kubernetes.azure.com/kubelet-identity-client-id": "", "karpenter.sh/nodepool": "a"},
+            "kubernetes.azure.com/cluster=MC_shop",
+            id="AKS with a service principal",
+        ),
+        pytest.param(
+            {"kubernetes.azure.com/cluster": "shop", "kubernetes.azure.com/agentpool": "a"},
+            "",
+            id="self-managed on Azure",
+        ),
         pytest.param(None, "", id="no labels"),
     ],
 )
@@ -49,6 +62,23 @@ def test_the_label_that_names_the_nodes_identity_is_its_pool(
     server.objects[NODE_PATH] = {"metadata": {"name": "n1", "labels": labels}, "spec": {"taints": taints}}
 
     assert read_pool(api, "n1") == pool
+
+
+@pytest.mark.parametrize(
+    ("labels", "pool"),
+    [
+        pytest.param({"team": "b", "group": "a"}, "group=a", id="the first one counts"),
+        pytest.param({"team": "b", "group": ""}, "team=b", id="an empty one does not"),
+        pytest.param({**AKS, "group": "a"}, AKS_POOL, id="the cloud's label wins"),
+        pytest.param({"other": "a"}, "", id="none of them"),
+    ],
+)
+def test_the_operator_can_name_further_labels(
+    api: KubernetesApi, server: FakeKubernetes, labels: dict[str, str], pool: str
+) -> None:
+    server.objects[NODE_PATH] = {"metadata": {"name": "n1", "labels": labels}}
+
+    assert read_pool(api, "n1", further_labels=["group", "team"]) == pool
 
 
 @pytest.mark.parametrize("taint", ["karpenter.sh/unregistered", "node.cloudprovider.kubernetes.io/uninitialized"])
