@@ -110,6 +110,10 @@ class Claims:
             questions.kill()
         return None
 
+    def is_in_some_filter(self, claims: Sequence[str]) -> bool:
+        """Return whether a peer seems to make one of these claims. This asks nobody, so it must open no image."""
+        return any(self.directory.sample(_fingerprint(self.access.disguise(claim)[0]), 1) for claim in claims)
+
     def _candidates(self, macs: Collection[str]) -> list[Member]:
         """Return the peers whose filters match, the best one first."""
         matches = {

@@ -8,10 +8,17 @@ image keep its *grants*. Each says that the registry has given this very `reposi
 | ----------- | -------------------------- | ----------------------------------------------------------------------- |
 | `EVERYBODY` | all pods                   | a check without any credential (`public_images.py`)                     |
 | `NODE`      | all pods of a *pool*       | a check with the node's header or certificate, an empty login, a record |
+| `login-…`   | all pods of equal nodes    | the same check or empty login, on a node without a pool (see below)     |
 | a hash      | the pods with one secret   | a login with that secret (`logins.py`), a record                        |
 
 A *record* is what the kubelet has noted about a pull (`app/hosts/kubelet.py`). A *pool* is the nodes that have the same
 identity at a registry. A pod without a secret pulls with that identity, so another pool may have fewer rights.
+
+Nodes without a known pool may have different cloud identities, and a record does not say whether the kubelet has used
+one. So there, a record's `NODE` counts only on its own node. A check and an empty login do show what the pull needed:
+at most the *node login*, which containerd adds by itself (`app/hosts/routes.py`). Their grant therefore counts on all
+nodes without a pool that have the same login, or on all of them if there was none. The label names that login, so a
+later change of it opens nothing. Callers just ask for `NODE`, which covers the logins.
 
 Grants are labels of the image's target in containerd, so they survive a restart of the mirror, and are deleted with the
 image. Those from records need no label, since the kubelet keeps them, and replaces the hash when a secret changes.
@@ -21,7 +28,7 @@ Each `image` here is a `Key` with a digest.
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -29,9 +36,22 @@ from app.background import BackgroundTask, in_turns
 from app.content.store import ContentStore
 from app.content.values import Image
 from app.grants.claims import Claims
-from app.grants.grantees import EVERYBODY, NODE, Grantee, grantee_of_hash, parse_grantee, short_hash
-from app.hosts.exchange import GRANTS_FILE, POOL_FILE, load_kubelet_grants, load_pool
+from app.grants.grantees import (
+    EVERYBODY,
+    NO_LOGIN,
+    NODE,
+    UNKNOWN_LOGIN,
+    Grantee,
+    LoginGrantee,
+    grantee_of_hash,
+    grantee_of_login,
+    is_login,
+    parse_grantee,
+    short_hash,
+)
+from app.hosts.exchange import GRANTS_FILE, POOL_FILE, ROUTES_FILE, load_kubelet_grants, load_pool
 from app.hosts.kubelet import KubeletGrant
+from app.hosts.routes import Routes
 from app.hosts.watch import read_change_time
 from app.limited_dict import LimitedDict
 from app.oci.admission import Admission
@@ -41,7 +61,7 @@ from app.oci.key import Digest, Key, is_local_registry
 #: kubelet's record counts.
 _UNPROVED_SECRETS_LABEL = "unproved"
 
-#: How often to look whether the kubelet's records, the pool or the cluster's keys have changed.
+#: How often to look whether the kubelet's records, the pool, the routes or the cluster's keys have changed.
 _POLL_INTERVAL_S = 2.0
 #: Maximum number of images whose grants wait for the end of their pull.
 _MAX_AWAITED_IMAGES = 1024
@@ -65,10 +85,12 @@ class Grants:
     claims: Claims
     admission: Admission
     exchange_dir: Path | None
+    #: Without routes, the node's login is unknown.
+    read_routes: Callable[[], Routes] = Routes
 
     def __post_init__(self) -> None:
-        #: The name of this node's pool, or None while it is unknown. Without `rykte mirror add --exchange-dir`, nobody
-        #: is going to tell us, so all such nodes count as one pool.
+        #: The name of this node's pool, "" if it has no known pool, or None until `rykte mirror add` has told us.
+        #: Without an exchange directory, nobody is going to.
         self.pool: str | None = None if self.exchange_dir else ""
         #: The kubelet's grants, by the digest of their image's config.
         self._recorded: dict[str, list[KubeletGrant]] = {}
@@ -90,29 +112,56 @@ class Grants:
         return not is_local_registry(image.registry) and self.admission.exclusion_reason(image, True) is None
 
     def find(self, image: Key, grantees: Sequence[Grantee]) -> Grantee | None:
-        """Return one of these grantees for which this node or a peer has a grant, or None. May wait for peers."""
+        """Return one of these grantees for which this node or a peer has a grant, or None. May wait for peers.
+
+        For `NODE`, the result may be a login that covers this node.
+        """
         own_grantees = self.own_grantees(image)
         if grantee := next((grantee for grantee in grantees if grantee in own_grantees), None):
             return grantee
+        return self.find_at_peers(image, grantees)
 
+    def find_at_peers(self, image: Key, grantees: Sequence[Grantee]) -> Grantee | None:
+        """Like `find`, but without this node's own grants."""
         if not self.is_advertised(image):
             return None
+        if NODE in grantees and self.pool == "":
+            grantees = [*grantees, *self._covering_logins(image)]
+
         grantees_by_claim = dict(self._claims_of(image, grantees))
         claim = self.claims.find(list(grantees_by_claim))
         return None if claim is None else grantees_by_claim[claim]
 
+    def node_login(self, image: Key) -> LoginGrantee:
+        """Return the login that this node has now for the image's registry. Reads files."""
+        return grantee_of_login(self.read_routes().node_login(image.registry), image)
+
+    def _covering_logins(self, image: Key) -> list[LoginGrantee]:
+        """Return the logins whose grants count on this node, if it has no pool."""
+        return [NO_LOGIN, self.node_login(image)]
+
     def own_grantees(self, image: Key) -> set[Grantee]:
-        """Return the grantees of this node's own grants for the image."""
+        """Return the grantees of this node's own grants for the image, with `NODE` in place of a login."""
         assert isinstance(image.reference, Digest)
         if image.reference not in self.store.contents:
             return set()
 
         labels = self._labels_of(image)
-        labelled = {grantee for label in labels if (grantee := parse_grantee(label))}
+        labelled = {NODE if is_login(grantee) else grantee for label in labels if (grantee := parse_grantee(label))}
         recorded = set(self._recorded_grantees(image, image.reference))
         if _UNPROVED_SECRETS_LABEL in labels:
             recorded &= {NODE}
         return labelled | recorded
+
+    def shared_grantees(self, image: Key) -> set[Grantee]:
+        """Like `own_grantees`, but without a grant that counts only on this node."""
+        if self.pool or self._known_logins(image):
+            return self.own_grantees(image)
+        return self.own_grantees(image) - {NODE}
+
+    def _known_logins(self, image: Key) -> set[LoginGrantee]:
+        """Return the logins for which this node has a grant that it can share."""
+        return {label for label in self._labels_of(image) if is_login(label)} - {UNKNOWN_LOGIN}
 
     def _labels_of(self, image: Key) -> set[str]:
         """Return the image's labels in its repository, without their prefix."""
@@ -146,6 +195,20 @@ class Grants:
         """Return the images that this node shares, and for which it has no grant. A peer may have one."""
         return [image for image in self._own_images() if self.is_advertised(image) and not self.own_grantees(image)]
 
+    def images_closed_to_other_nodes(self) -> list[Key]:
+        """Return the images that all pods of this node may have, but those of an equal node not, for lack of a pool."""
+        if self.pool != "":
+            return []
+
+        closed = []
+        for image in filter(self.is_advertised, self._own_images()):
+            if NODE not in self.own_grantees(image) or self.shared_grantees(image) & {EVERYBODY, NODE}:
+                continue
+            claims = dict(self._claims_of(image, [EVERYBODY, *self._covering_logins(image)]))
+            if not self.claims.is_in_some_filter(list(claims)):
+                closed.append(image)
+        return closed
+
     def _own_images(self) -> Iterator[Key]:
         inventory = self.store.inventory
         targets = {image.target.digest for image in inventory.images()}
@@ -154,11 +217,17 @@ class Grants:
     # -- keeping grants. If the node lacks the image, they are saved when containerd has stored it --
 
     def record(self, image: Key, grantee: Grantee) -> None:
-        """Keep a grant that the registry has given to this node."""
+        """Keep a grant that the registry has given to this node. `NODE` means that the node login was enough."""
+        if grantee == NODE and not self.pool:
+            grantee = self.node_login(image)
         self._add_label(image, grantee)
 
     def record_copy(self, image: Key, grantee: Grantee) -> None:
         """Keep a grant that `find` has returned, since the peer that has it may go."""
+        # Without a pool, `NODE` is one of our own grants, and may come from a record. As a label, it would pass for one
+        # that `_add_login_to_old_label` may share.
+        if grantee == NODE and not self.pool:
+            grantee = UNKNOWN_LOGIN
         self._add_label(image, grantee)
 
     def record_admission(self, image: Key, grantee: Grantee) -> None:
@@ -167,7 +236,7 @@ class Grants:
 
         # The pod may have a useless secret, which the kubelet is going to record as a valid one. That secret would then
         # open the image in other pools too.
-        if grantee == NODE:
+        if grantee == NODE or is_login(grantee):
             self._add_label(image, _UNPROVED_SECRETS_LABEL)
 
     def _add_label(self, image: Key, label: str) -> None:
@@ -184,36 +253,61 @@ class Grants:
             for label in self._unsaved.pop(image):
                 self.store.save_grant(image.reference, _label_prefix(image) + label)
 
+    def _add_login_to_old_label(self, image: Key) -> None:
+        """Give a login to the label `NODE`, which 0.1.0-rc.5 has saved on nodes without a pool too."""
+        labels = self._labels_of(image)
+        if NODE not in labels or any(map(is_login, labels)):
+            return
+
+        # The label stays as it is until we know the login.
+        routes = self.read_routes()
+        login = grantee_of_login(routes.node_login(image.registry), image)
+        if login == UNKNOWN_LOGIN:
+            return
+
+        # A copy may stem from the record of a peer with another cloud identity. That release has made one for each pod
+        # that it has admitted, and in place of a check with the node's credential, which is now made after all.
+        may_be_copy = _UNPROVED_SECRETS_LABEL in labels or any(
+            host.gets_credential for host in routes.of(image.registry).hosts
+        )
+        self._add_label(image, UNKNOWN_LOGIN if may_be_copy else login)
+
     # -- advertising them --
 
     def advertise(self, digest: Digest) -> None:
         """Bring the claims for a blob up to date. Call this when its names or grants change, or it is removed."""
         claims: dict[str, int | None] = {}
         for image in filter(self.is_advertised, self.store.inventory.images_of(digest)):
-            grantees = self.own_grantees(image)
+            grantees = self.own_grantees(image) | self._known_logins(image)
             if EVERYBODY in grantees:  # the others add nothing, and would fill the filter
                 grantees = {EVERYBODY}
                 claims[_claim_of_public_repository(image.repository_name)] = None
 
             # If each node has a token of its own, each grant is news to all, and a rollout would cause a broadcast for
-            # each node. So a secret's grant is only as urgent as the news that one more node has the image.
-            for claim, grantee in self._claims_of(image, list(grantees)):
-                claims[claim] = None if grantee in (EVERYBODY, NODE) else image.fingerprint
+            # each node. So the grant of a secret or login is only as urgent as the news of one more holder.
+            for claim, grantee in self._claims_of(image, grantees):
+                claims[claim] = None if grantee in (EVERYBODY, NODE, NO_LOGIN) else image.fingerprint
         self.claims.replace(digest, claims)
 
-    def _claims_of(self, image: Key, grantees: Sequence[Grantee]) -> Iterator[tuple[str, Grantee]]:
-        """Yield the claim that stands for each grant, with its grantee. `NODE` has none while the pool is unknown."""
+    def _claims_of(self, image: Key, grantees: Collection[Grantee]) -> Iterator[tuple[str, Grantee]]:
+        """Yield the claim for each grant that can count on both this node and a peer, with its grantee."""
         for grantee in grantees:
-            if grantee != NODE:
+            if grantee == NODE:
+                if self.pool:
+                    yield f"grant {image} pool {self.pool}", grantee
+            elif is_login(grantee):
+                # After a rollback, 0.1.0-rc.5 claims each label by its plain name, also `UNKNOWN_LOGIN`.
+                if self.pool == "" and grantee != UNKNOWN_LOGIN:
+                    yield f"grant {image} no pool {grantee}", grantee
+            else:
                 yield f"grant {image} {grantee}", grantee
-            elif self.pool is not None:
-                yield f"grant {image} pool {self.pool}", grantee
 
     def _poll(self) -> float:
         """Advertise all grants anew if something has changed on which their claims depend."""
         directory = self.exchange_dir
-        change_times = [read_change_time(f"{directory}/{name}") for name in (GRANTS_FILE, POOL_FILE) if directory]
-        state = change_times, self.claims.access.disguise("")
+        file_names = (GRANTS_FILE, POOL_FILE, ROUTES_FILE)
+        change_times = [read_change_time(f"{directory}/{name}") for name in file_names if directory]
+        state = change_times, self.claims.access.disguise(""), self.store.listed.is_set()
         if state == self._polled_state:
             return _POLL_INTERVAL_S
 
@@ -223,6 +317,10 @@ class Grants:
             for grant in load_kubelet_grants(directory):
                 recorded[grant.image_id].append(grant)
             self._recorded = dict(recorded)
+
+        if self.pool == "":
+            for image in self._own_images():
+                self._add_login_to_old_label(image)
 
         for target in in_turns({image.target.digest for image in self.store.inventory.images()}):
             self.advertise(target)

@@ -200,10 +200,10 @@ class PublicImages:
         """Return None if the node has got this grant or a wider one, and otherwise when to try again."""
         image = candidate.image
         sufficient_grantees = list(dict.fromkeys((EVERYBODY, grantee)))
-        if not self.grants.own_grantees(image).isdisjoint(sufficient_grantees):
+        if not self.grants.shared_grantees(image).isdisjoint(sufficient_grantees):
             return None
 
-        if peers_grantee := self.grants.find(image, sufficient_grantees):
+        if peers_grantee := self.grants.find_at_peers(image, sufficient_grantees):
             self.grants.record_copy(image, peers_grantee)
             return None
 
@@ -262,8 +262,8 @@ class PublicImages:
 
     def _possible_pauses(self, image: Key, grantee: Pods) -> Iterator[_CheckPause]:
         """Yield the pauses that would cover the image now: after a refusal of it or its repository, and a failure."""
-        # Another pool has other credentials, which the registry may accept.
-        asker = f"pool {self.grants.pool}" if grantee == NODE else EVERYBODY
+        # Another pool or login has other credentials, which the registry may accept.
+        asker = f"nodes {self.grants.pool or self.grants.node_login(image)}" if grantee == NODE else EVERYBODY
         scopes = (
             (image.image_name, _REFUSAL_PERIOD_S),
             (image.repository_name, _REFUSAL_PERIOD_S),

@@ -12,7 +12,8 @@
 # `mirrors`, with the endpoint above.
 #
 # Without the container `watch-hosts`, the mirrors know neither the kubelet's records nor the nodes' pools. So in an outage, images
-# that need the node's token, as on ECR, start only if you list their registry in `sharedRegistries`.
+# that need the node's token, as on ECR, start only if you list their registry in `sharedRegistries`. An image that
+# needs a login from `credentials` starts on the nodes that have the same login.
 podSecurityContext:
   # SELinux hides /etc/containerd from ordinary pods. Without the hosts.toml files, the mirror notices no outage.
   seLinuxOptions: {user: system_u, role: system_r, type: control_t, level: s0}

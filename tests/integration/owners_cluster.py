@@ -6,7 +6,7 @@ The owner's pod runs on `holder`. Other pods then try to get the same image on `
 
 import hashlib
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -36,13 +36,13 @@ class OwnersCluster:
         """Return a registry that is not started, and of whose state no mirror knows anything."""
         return ScriptedRegistry(self.lab, port=next(self._unused_ports))
 
-    def install(self) -> None:
+    def install(self, pools: Mapping[str, str] = POOLS) -> None:
         """Start `watch-hosts` and the mirror on each node."""
         registries = [f"--registry={HOST}:{port}" for port in _PORTS]
         for node in self.lab.nodes.values():
             _records_directory(node).mkdir(parents=True, exist_ok=True)
             node.rykte.start_watch_hosts(
-                *registries, f"--kubelet-dir={_kubelet_directory(node)}", pool=POOLS[node.name]
+                *registries, f"--kubelet-dir={_kubelet_directory(node)}", pool=pools[node.name]
             )
         for node in self.lab.nodes.values():
             wait_until(f"watch-hosts has written the files of {node.name}", routes_file(node).exists, timeout_s=30)
@@ -87,7 +87,7 @@ def wait_until_open(name: str, *, to: str, at: Node) -> None:
     """Wait until `rykte explain` says that the pods of `everybody` or of the node's `pool` could pull in an outage."""
     wait_until(
         f"{name} is open to {to} at {at.name}",
-        partial(_explain_outage, at, name),
+        partial(explain_outage, at, name),
         satisfies=lambda outage: outage["pods"] == to,
         timeout_s=20,
     )
@@ -97,13 +97,13 @@ def wait_until_some_secret_is_granted(name: str, *, holder: Node) -> None:
     """Like `wait_until_granted`, but also for a grant that comes from a record, and so has no label."""
     wait_until(
         f"{holder.name} has the grant of a secret for {name}",
-        partial(_explain_outage, holder, name),
+        partial(explain_outage, holder, name),
         satisfies=lambda outage: outage["advice"].startswith("Some pull secret has a grant."),
         timeout_s=20,
     )
 
 
-def _explain_outage(node: Node, name: str) -> dict[str, str]:
+def explain_outage(node: Node, name: str) -> dict[str, str]:
     return dict(node.rykte.api(f"explain?image={name}")["outage"])
 
 

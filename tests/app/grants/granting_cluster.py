@@ -119,10 +119,12 @@ class GrantingCluster:
         admission: Admission | None = None,
         hosts_toml: str = PLAIN_HOSTS_TOML,
         containerd_major: int = 2,
+        password: str | None = "",
     ) -> "GrantingNode":
         """Add a node whose mirror runs, but does not check for public images yet. A `pool` of None is unknown."""
         node = GrantingNode(self, Access(keys, self.wall_clock), admission or make_admission())
         node.hosts_toml = hosts_toml
+        node.password = password
         node.containerd_major = containerd_major
         if pool is not None:
             node.write_pool(pool)
@@ -149,6 +151,8 @@ class GrantingNode:
         self.exchange_dir.mkdir()
         self.hosts_toml = PLAIN_HOSTS_TOML
         self.containerd_major = 2
+        #: The login for the registry in containerd's configuration: "" for none, and None if that can't be read.
+        self.password: str | None = ""
 
         #: Whether its filter matches every key, as a real one does for some keys by mistake.
         self.matches_everything = False
@@ -165,10 +169,11 @@ class GrantingNode:
         rng = Random(self.member.name)
         self.filter = _FakeDirectory(self)
         self.claims = Claims(self.filter, _FakePeers(self.cluster), self.access, rng)
-        self.grants = Grants(self.store, self.claims, self._admission, self.exchange_dir)
 
         route, check_files = parse_route("a.test", self.hosts_toml.encode())
-        routes = Routes("/certs.d", {DEFAULT: route}, knows_headers=True)
+        logins = None if self.password is None else {"a.test": frozenset(filter(None, [self.password]))}
+        routes = Routes("/certs.d", {DEFAULT: route}, knows_headers=True, configured_logins=logins)
+        self.grants = Grants(self.store, self.claims, self._admission, self.exchange_dir, lambda: routes)
         checker = RegistryChecker(_FakeTransfers(self, check_files), lambda: routes)
         pulls = SimpleNamespace(was_first_to_download=self._first_downloads.__contains__)
         self.public_images = PublicImages(self.grants, checker, pulls, rng, self.cluster.wall_clock)

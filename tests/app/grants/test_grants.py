@@ -112,7 +112,7 @@ def test_a_grantee_does_not_show_that_two_repositories_have_the_same_secret() ->
     assert grantee_of(SECRET, KEY) != grantee_of(SECRET, key_of(IMAGE, "a.test/shop/admin"))
 
 
-# -- pools --
+# -- pools; `test_without_pool.py` has the nodes that lack one --
 
 
 @pytest.mark.parametrize(
@@ -120,7 +120,7 @@ def test_a_grantee_does_not_show_that_two_repositories_have_the_same_secret() ->
     [
         pytest.param("blue", "blue", True, id="the same pool"),
         pytest.param("blue", "green", False, id="another pool"),
-        pytest.param("", "", True, id="both have no pool label"),
+        pytest.param("", "blue", False, id="only the asker has a label"),
         pytest.param("blue", "", False, id="only the holder has a label"),
         pytest.param("", None, False, id="the asker's pool is unknown"),
         pytest.param(None, "", False, id="the holder's pool is unknown"),
@@ -132,7 +132,7 @@ def test_the_grant_of_a_pool_is_found_only_in_that_pool(
 ) -> None:
     _give_image_with_grant(cluster.add_node(pool=holders_pool), NODE)
 
-    assert _finds(cluster.add_node(pool=askers_pool), NODE) is is_found
+    assert cluster.add_node(pool=askers_pool).grants.find(KEY, [NODE]) == (NODE if is_found else None)
 
 
 @pytest.mark.parametrize("grantee", [EVERYBODY, WITH_SECRET], ids=["everybody", "secret"])

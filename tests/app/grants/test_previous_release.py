@@ -78,3 +78,79 @@ def test_an_old_peers_pause_does_not_hold_up_the_new_check(cluster: GrantingClus
     cluster.pass_time(SETTLED_S)
 
     assert holder.grants.own_grantees(KEY) == {EVERYBODY}
+
+
+# -- its grant for the pool "", which all nodes without a label had in common --
+
+WITH_HEADER = 'header.X-Token = "a"\n[host."https://a.test".header]\nX-Token = "a"'
+
+
+def _is_open(node: GrantingNode) -> bool:
+    return node.grants.find(KEY, [NODE]) is not None
+
+
+def test_an_old_peers_grant_for_nodes_without_a_label_opens_nothing(cluster: GrantingCluster) -> None:
+    _add_old_peer(cluster, f"grant {KEY} pool ")
+
+    assert not _is_open(cluster.add_node(pool=""))
+
+
+def test_an_old_peers_grant_for_a_pool_still_counts(cluster: GrantingCluster) -> None:
+    _add_old_peer(cluster, f"grant {KEY} pool blue")
+
+    assert _is_open(cluster.add_node(pool="blue"))
+
+
+@pytest.mark.parametrize("labels", [["node"], ["node", "unproved"]], ids=["earned", "copied"])
+def test_the_old_label_still_counts_in_a_pool(cluster: GrantingCluster, labels: list[str]) -> None:
+    _upgrade(cluster.add_node(pool="blue"), *labels)
+
+    assert _is_open(cluster.add_node(pool="blue"))
+
+
+@pytest.mark.parametrize(("password", "is_open_to_all"), [("", True), ("a", False)], ids=["no login", "a login"])
+def test_the_old_label_of_an_empty_login_gets_the_nodes_login(
+    cluster: GrantingCluster, password: str, is_open_to_all: bool
+) -> None:
+    holder = _upgrade(cluster.add_node(pool="", password=password), "node")
+
+    holder.password = ""  # a later change must not widen the grant
+    holder.restart_mirror()
+
+    assert _is_open(cluster.add_node(pool="", password=password))
+    assert _is_open(cluster.add_node(pool="")) is is_open_to_all
+    assert _label("node") in holder.store.contents[IMAGE.digest].grants
+
+
+def test_the_old_label_waits_until_the_login_can_be_read(cluster: GrantingCluster) -> None:
+    holder = _upgrade(cluster.add_node(pool="", password=None), "node")
+    asker = cluster.add_node(pool="")
+    assert not _is_open(asker)
+
+    holder.password = ""
+    holder.restart_mirror()
+
+    assert _is_open(asker)
+
+
+def test_an_old_copy_for_a_pod_counts_only_on_its_node(cluster: GrantingCluster) -> None:
+    holder = _upgrade(cluster.add_node(pool=""), "node", "unproved")
+
+    assert _is_open(holder)
+    assert not _is_open(cluster.add_node(pool=""))
+
+
+@pytest.mark.parametrize("is_accepted", [True, False], ids=["accepted", "refused"])
+def test_the_old_label_of_a_node_with_a_header_spreads_only_after_a_check(
+    cluster: GrantingCluster, is_accepted: bool
+) -> None:
+    """That release has copied a peer's grant in place of the check, also if it came from a record."""
+    cluster.registry.accepts_credentials = is_accepted
+    holder = _upgrade(cluster.add_node(pool="", hosts_toml=WITH_HEADER), "node")
+    asker = cluster.add_node(pool="", hosts_toml=WITH_HEADER)
+    assert not _is_open(asker)
+
+    holder.public_images.start()
+    cluster.pass_time(SETTLED_S)
+
+    assert _is_open(asker) is is_accepted
