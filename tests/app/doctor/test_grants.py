@@ -53,7 +53,7 @@ def test_a_new_node_has_time_to_find_its_pool(tmp_path: Path) -> None:
     assert unknown_pool.problem == ""
 
 
-def test_the_pool_of_nodes_without_a_label_is_a_known_one(tmp_path: Path) -> None:
+def test_a_node_without_a_label_does_not_wait_for_its_pool(tmp_path: Path) -> None:
     clock = FakeClock()
     unknown_pool = UnknownPool(tmp_path, clock)
     save_pool(tmp_path, "")
