@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from app.background import in_turns
+from app.content.inventory import Inventory
 from app.doctor.diagnosis import join_names
 from app.grants.grants import Grants
 from app.hosts.exchange import load_kubelet_grants, load_pool, load_records_problem
@@ -69,7 +70,7 @@ class ImagesWithoutGrant:
         images = [
             image
             for image in in_turns(self._grants.images_without_grant())
-            if image.reference not in new_targets and self._needs_grant(image)
+            if image.reference not in new_targets and not is_opened_by_option(image, self._inventory, self._policies)
         ]
         if not images:
             return ""
@@ -81,9 +82,11 @@ class ImagesWithoutGrant:
             problem += "; it has no grants from the kubelet's records at all"
         return problem
 
-    def _needs_grant(self, image: Key) -> bool:
-        """Return False if an option opens one of the image's names. Its pods most likely use that one."""
-        assert isinstance(image.reference, Digest)
-        tags = [tag for tag in self._inventory.tags(image.reference) if tag.repository_name == image.repository_name]
-        policies = [self._policies.of(name) for name in (image, *tags)]
-        return all(policy.needs_grant or policy.is_excluded for policy in policies)
+
+def is_opened_by_option(image: Key, inventory: Inventory, policies: Policies) -> bool:
+    """Return whether an option opens the image's digest or one of its tags. Its pods most likely use that name."""
+    assert isinstance(image.reference, Digest)
+    names = (
+        name for name in (image, *inventory.tags(image.reference)) if name.repository_name == image.repository_name
+    )
+    return any(not policy.needs_grant and not policy.is_excluded for policy in map(policies.of, names))

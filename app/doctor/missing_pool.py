@@ -4,11 +4,10 @@ from collections.abc import Callable
 
 from app.background import in_turns
 from app.doctor.diagnosis import join_names
-from app.doctor.grants import GRANT_TIMEOUT_S
+from app.doctor.grants import GRANT_TIMEOUT_S, is_opened_by_option
 from app.grants.grantees import UNKNOWN_LOGIN
 from app.grants.grants import Grants
 from app.names.policy import Policies
-from app.oci.key import Digest, Key
 
 
 class MissingPool:
@@ -28,10 +27,14 @@ class MissingPool:
         if self._started_at > checked_if_before or self._grants.claims.directory.cluster_size < 2:
             return ""
 
-        records = self._grants.store.inventory.images()
-        unchecked = {record.target.digest for record in records if record.created_at > checked_if_before}
+        inventory = self._grants.store.inventory
+        unchecked = {record.target.digest for record in inventory.images() if record.created_at > checked_if_before}
         closed = self._grants.images_closed_to_other_nodes()
-        images = [image for image in in_turns(closed) if image.reference not in unchecked and not self._is_open(image)]
+        images = [
+            image
+            for image in in_turns(closed)
+            if image.reference not in unchecked and not is_opened_by_option(image, inventory, self._policies)
+        ]
         if not images:
             return ""
 
@@ -44,10 +47,3 @@ class MissingPool:
         if unknown:
             problem += f"; Rykte can't read which credentials containerd sends to {join_names(unknown)}"
         return problem
-
-    def _is_open(self, image: Key) -> bool:
-        """Return whether an option opens the image's digest, or one of its tags."""
-        assert isinstance(image.reference, Digest)
-        names = (image, *self._grants.store.inventory.tags(image.reference))
-        policies = (self._policies.of(name) for name in names if name.repository_name == image.repository_name)
-        return any(not policy.needs_grant and not policy.is_excluded for policy in policies)

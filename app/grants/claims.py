@@ -80,6 +80,9 @@ class Claims:
                 del self._subject_counts_by_mac[mac]
                 self.directory.withdraw(_fingerprint(mac))
 
+    def is_own(self, claim: str) -> bool:
+        return self.access.disguise(claim)[0] in self._subject_counts_by_mac
+
     def answer(self, _message_name: str, body: bytes, _sender: str) -> bytes:
         """Respond to a peer's `ClaimQuery`. Raises `BadMessage`."""
         query: ClaimQuery = parse_message(body, ClaimQuery)

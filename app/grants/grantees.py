@@ -63,6 +63,10 @@ def is_login(text: str) -> TypeGuard[LoginGrantee]:
     return text.startswith(_LOGIN_PREFIX)
 
 
+def is_secret(grantee: Grantee) -> TypeGuard[SecretGrantee]:
+    return not isinstance(grantee, Pods) and not is_login(grantee)
+
+
 def parse_grantee(text: str) -> Grantee | None:
     """Return the grantee that a label names, or None if it names none that this release knows."""
     if is_login(text):

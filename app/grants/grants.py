@@ -22,7 +22,7 @@ later change of it opens nothing. Callers just ask for `NODE`, which covers the 
 
 Grants are labels of the image's target in containerd, so they survive a restart of the mirror, and are deleted with the
 image. Those from records need no label, since the kubelet keeps them, and replaces the hash when a secret changes.
-Peers find a grant as a claim (`claims.py`).
+Peers find a grant as a claim (`claims.py`). A secret's grant ends early if the registry refuses that secret.
 
 Each `image` here is a `Key` with a digest.
 """
@@ -43,9 +43,11 @@ from app.grants.grantees import (
     UNKNOWN_LOGIN,
     Grantee,
     LoginGrantee,
+    SecretGrantee,
     grantee_of_hash,
     grantee_of_login,
     is_login,
+    is_secret,
     parse_grantee,
     short_hash,
 )
@@ -56,10 +58,13 @@ from app.hosts.watch import read_change_time
 from app.limited_dict import LimitedDict
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key, is_local_registry
+from app.signals import Signal
 
 #: This label is no grant. It says that the cluster has given this node the image for its pool, so that no secret in the
 #: kubelet's record counts.
 _UNPROVED_SECRETS_LABEL = "unproved"
+#: A secret's grantee follows. This label overrules that grant, also if it comes from a record, which we can't delete.
+_WITHDRAWN_LABEL = "withdrawn-"
 
 #: How often to look whether the kubelet's records, the pool, the routes or the cluster's keys have changed.
 _POLL_INTERVAL_S = 2.0
@@ -72,9 +77,19 @@ def _label_prefix(image: Key) -> str:
     return f"{short_hash(image.repository_name)}."
 
 
+def _withdrawn_grantees(labels: Collection[str]) -> set[SecretGrantee]:
+    withdrawals = (label for label in labels if label.startswith(_WITHDRAWN_LABEL))
+    return {SecretGrantee(label.removeprefix(_WITHDRAWN_LABEL)) for label in withdrawals}
+
+
 def _claim_of_public_repository(repository_name: str) -> str:
     """Return the claim that some image of the repository is public. It is no grant, and opens no image."""
     return f"repository {repository_name} {EVERYBODY}"
+
+
+def _claim_of_secret_in_repository(repository_name: str, grantee: SecretGrantee) -> str:
+    """Return the claim that the secret has a grant for some image of the repository. It opens no image."""
+    return f"repository {repository_name} {grantee}"
 
 
 @dataclass(eq=False)
@@ -89,6 +104,8 @@ class Grants:
     read_routes: Callable[[], Routes] = Routes
 
     def __post_init__(self) -> None:
+        #: The grants of one of this node's images may have changed.
+        self.changed: Signal[[]] = Signal()
         #: The name of this node's pool, "" if it has no known pool, or None until `rykte mirror add` has told us.
         #: Without an exchange directory, nobody is going to.
         self.pool: str | None = None if self.exchange_dir else ""
@@ -151,7 +168,16 @@ class Grants:
         recorded = set(self._recorded_grantees(image, image.reference))
         if _UNPROVED_SECRETS_LABEL in labels:
             recorded &= {NODE}
-        return labelled | recorded
+        return (labelled | recorded) - _withdrawn_grantees(labels)
+
+    def secret_grantees(self, image: Key) -> list[SecretGrantee]:
+        """Return the secrets among the `own_grantees`."""
+        return list(filter(is_secret, self.own_grantees(image)))
+
+    def may_have_grant_in(self, name: Key, grantee: SecretGrantee) -> bool:
+        """Return whether some node seems to have a grant of this secret in the name's repository. Asks nobody."""
+        claim = _claim_of_secret_in_repository(name.repository_name, grantee)
+        return self.claims.is_own(claim) or self.claims.is_in_some_filter([claim])
 
     def shared_grantees(self, image: Key) -> set[Grantee]:
         """Like `own_grantees`, but without a grant that counts only on this node."""
@@ -209,6 +235,17 @@ class Grants:
                 closed.append(image)
         return closed
 
+    def images_with_withdrawn_grant(self) -> list[Key]:
+        """Return the images for which a secret has lost its grant here, and no node seems to have earned it again."""
+        images = []
+        for image in filter(self.is_advertised, self._own_images()):
+            withdrawn = _withdrawn_grantees(self._labels_of(image))
+            if not withdrawn or self.shared_grantees(image) & {EVERYBODY, NODE}:
+                continue
+            if not all(self.claims.is_in_some_filter([claim]) for claim, _ in self._claims_of(image, withdrawn)):
+                images.append(image)
+        return images
+
     def _own_images(self) -> Iterator[Key]:
         inventory = self.store.inventory
         targets = {image.target.digest for image in inventory.images()}
@@ -238,6 +275,10 @@ class Grants:
         # open the image in other pools too.
         if grantee == NODE or is_login(grantee):
             self._add_label(image, _UNPROVED_SECRETS_LABEL)
+
+    def withdraw(self, image: Key, grantee: SecretGrantee) -> None:
+        """End this secret's grant for as long as this node has the image (`app/names/withdrawals.py`)."""
+        self._add_label(image, _WITHDRAWN_LABEL + grantee)
 
     def _add_label(self, image: Key, label: str) -> None:
         self._unsaved[image] = self._unsaved.get(image, set()) | {label}
@@ -287,7 +328,12 @@ class Grants:
             # each node. So the grant of a secret or login is only as urgent as the news of one more holder.
             for claim, grantee in self._claims_of(image, grantees):
                 claims[claim] = None if grantee in (EVERYBODY, NODE, NO_LOGIN) else image.fingerprint
+            for secret in filter(is_secret, grantees):
+                claims[_claim_of_secret_in_repository(image.repository_name, secret)] = image.fingerprint
+
         self.claims.replace(digest, claims)
+        if claims:
+            self.changed.send()
 
     def _claims_of(self, image: Key, grantees: Collection[Grantee]) -> Iterator[tuple[str, Grantee]]:
         """Yield the claim for each grant that can count on both this node and a peer, with its grantee."""

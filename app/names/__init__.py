@@ -34,6 +34,7 @@ Begin with `resolver.py`, whose `resolve` is the whole rule. It uses the other f
 | `decision.py` | whether the cluster may step in. `request.py` makes the checks that this asks for |
 | `images.py` | which image the cluster has for the name. `builds.py` has the rule of an air gap |
 | `recorder.py` | what became of the request. `resolutions.py` remembers the resolved names |
+| `withdrawals.py` | what follows on all nodes if the registry has refused the pod's secret |
 | `manifests.py` | who sends the image's manifests, once its name is resolved |
 
 "Pure" marks a module without I/O, and "Case:" names a test that shows why a rule exists.

@@ -170,13 +170,24 @@ def decide_after_check(request: TagRequest, facts: CheckFacts) -> TagAction:
 
 def _decide_for_stale_tag(facts: CheckFacts) -> TagAction:
     """Return the action for a stale tag whose last check has got neither a digest nor a failure."""
-    # A pod whose secret the registry has denied must not get the image from us. But if another host of the hosts.toml
-    # is failing, the secret may be meant for that one, and the denial says nothing.
-    is_secret_denied = facts.report.result is CheckResult.DENIES and facts.secret_state is SecretState.PRESENT
-    if is_secret_denied and not facts.report.has_failing_host:
+    if facts.secret_state is SecretState.PRESENT and _is_final_for_stale_tag(facts.report):
         return TagAction.DECLINE
 
     # Only a retry gets the cluster's image. In the first attempt, containerd's second request to the registry, or the
     # pod's next secret, may still get the new one.
     is_retry = facts.earlier_attempt_age_s >= MIN_RETRY_DELAY_S
     return TagAction.RESOLVE_STALE if is_retry else TagAction.DECLINE_UNTIL_RETRY
+
+
+def _is_final_for_stale_tag(report: CheckReport) -> bool:
+    """Return whether this result of a check with the pod's secret keeps the pod even from a stale tag."""
+    # If another host of the hosts.toml is failing, the secret may be meant for that one, and the denial says nothing.
+    return report.result is CheckResult.DENIES and not report.has_failing_host
+
+
+def ends_grant(policy: Policy, report: CheckReport) -> bool:
+    """Return whether this result of a check with a secret withdraws that secret's grant (`withdrawals.py`)."""
+    # The operator wants a stale tag to outlast its deletion, and for that its pods need their grants.
+    if policy.is_stale and not _is_final_for_stale_tag(report):
+        return False
+    return policy.needs_grant and report.is_refusal

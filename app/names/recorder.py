@@ -1,7 +1,7 @@
 """Records what became of the requests for names, from the first request of a pull to its stored image.
 
-These records date the confirmations (`app/tags`), show which registries work (`app/outages`), earn grants
-(`app/grants`), and open the manifests of an image that the cluster has chosen (`manifests.py`).
+These records date the confirmations (`app/tags`), show which registries work (`app/outages`), earn and withdraw
+grants (`app/grants`), and open the manifests of an image that the cluster has chosen (`manifests.py`).
 """
 
 from collections.abc import Callable
@@ -12,11 +12,12 @@ import structlog
 
 from app.content.values import Image, TagEvent
 from app.grants.logins import Logins
-from app.names.decision import TagAction
+from app.names.decision import TagAction, ends_grant
 from app.names.manifests import ManifestRule
 from app.names.policy import Policy
-from app.names.request import SecretSource
+from app.names.request import NameRequest, SecretSource
 from app.names.resolver import Declined, NameResolver, Reason, Resolved
+from app.names.withdrawals import Withdrawals
 from app.oci.entry import Entry
 from app.oci.key import DOCTOR_REGISTRY, Digest, Key
 from app.outages.used import UsedRegistries
@@ -50,6 +51,7 @@ class NameRecorder:
     resolver: NameResolver
     manifests: ManifestRule
     logins: Logins
+    withdrawals: Withdrawals
     watcher: PullWatcher
     used: UsedRegistries
     pulls: Pulls
@@ -116,15 +118,20 @@ class NameRecorder:
             self.metrics.outage_tags.inc()
             log.warning("tag resolved by the cluster, since its registry gives no digest", key=str(name), **details)
 
-    def record_refusal(self, name: Key, declined: Declined) -> None:
-        """Record why the cluster has not resolved a name, if it was the cluster's turn."""
+    def record_refusal(self, request: NameRequest, declined: Declined) -> None:
+        """Record who has refused a declined request, the registry or the cluster. Call this after its last check."""
+        name = request.query.key
+        policy = self.resolver.policies.of(name)
+        if request.secret and not request.secret.is_empty and request.report and ends_grant(policy, request.report):
+            self.withdrawals.record_refusal(name, request.secret)
+
         message = _WARNING_BY_REASON.get(declined.reason)
         if message is not None:
             log.warning(message, key=str(name), reason=declined.text)
 
         # A registry's 5xx hides our hint from the pod, so the list of pulls has to say it.
         if declined.would_be is not None:
-            when = "" if self.resolver.policies.of(name) is Policy.AIR_GAP else " while the registry failed"
+            when = "" if policy is Policy.AIR_GAP else " while the registry failed"
             image = replace(name, reference=declined.would_be.image.digest)
             self.pulls.record_refusal(name, image, f"was refused{when}: {declined.text}")
 

@@ -93,6 +93,8 @@ _DENIAL_WORDS = ("no basic auth credentials", "pull access denied")
 #: If no cause above matches, a denial counts anywhere in the text. If it were missed, `--stale-tags` would give an
 #: image to a denied secret.
 _DENIAL = re.compile("|".join([r" 40[13]\b", *_DENIAL_WORDS]))
+#: A policy has blocked the image. Any other status that we don't know may be an incident.
+_BLOCKING_STATUSES = (HTTPStatus.PRECONDITION_FAILED, HTTPStatus.UNAVAILABLE_FOR_LEGAL_REASONS)
 #: Go's words when it expects TLS, and the host speaks something else.
 _NO_TLS_ERRORS = ("server gave HTTP response to HTTPS client", "first record does not look like a TLS handshake")
 
@@ -130,7 +132,8 @@ def make_report(result: CheckResult, text: str, secret: PullSecret | None) -> Ch
     # Take only the number of a status, since the registry chooses the words behind it.
     _, _, behind_status = cause.partition("status")
     if status_match := re.search(r": ([1-9][0-9][0-9])(?: |$)", behind_status):
-        return CheckReport(result, _describe_status(int(status_match[1])))
+        status = int(status_match[1])
+        return CheckReport(result, _describe_status(status), is_blocked=status in _BLOCKING_STATUSES)
 
     # containerd goes on to say that the repository "does not exist", which is only its guess.
     for words in _DENIAL_WORDS:

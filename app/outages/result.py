@@ -59,6 +59,16 @@ class CheckReport:
     lacks_tls: bool = False
     #: Whether containerd has given up connecting to the host. After any other timeout, it may only be busy.
     accepts_no_connection: bool = False
+    #: Whether the host has responded with a status by which a policy blocks an image, as Harbor's 412.
+    is_blocked: bool = False
+    #: Whether another host of the hosts.toml might still give the image, so that this report is not the last word.
+    is_contested: bool = field(default=False, compare=False)
+
+    @property
+    def is_refusal(self) -> bool:
+        """Whether the registry has said no to this name, for the check's secret."""
+        says_no = self.result in (CheckResult.DENIES, CheckResult.LACKS) or self.is_blocked
+        return says_no and not self.is_contested
 
     @property
     def is_host_usable(self) -> bool:
@@ -76,10 +86,21 @@ class CheckReport:
 
 WORKS = CheckReport(CheckResult.WORKS)
 UNKNOWN = CheckReport(CheckResult.UNKNOWN)
+_NO_RESPONSE = (CheckResult.UNREACHABLE, CheckResult.SILENT)
 
 
 def combine_hosts(reports: Sequence[CheckReport]) -> CheckReport:
     """Return the report of a whole check from those of a hosts.toml's hosts, which are in containerd's order."""
+    deciding = _find_deciding_report(reports)
+
+    # A denial counts although another host does not respond, since a firewall may block that one on purpose. A 404 does
+    # not: it may come from a cache that lacks the image because its registry is down.
+    ignored = () if deciding.result is CheckResult.LACKS else _NO_RESPONSE
+    is_contested = any(each.is_host_usable and not each.is_refusal and each.result not in ignored for each in reports)
+    return replace(deciding, is_contested=is_contested)
+
+
+def _find_deciding_report(reports: Sequence[CheckReport]) -> CheckReport:
     if WORKS in reports:
         return WORKS
 
@@ -95,8 +116,7 @@ def combine_hosts(reports: Sequence[CheckReport]) -> CheckReport:
     # The last host that responds decides. So the 404 of a cache does not hide a 503 of the registry behind it, and a
     # registry that a firewall blocks on purpose is no outage while its cache responds.
     usable = [report for report in reports if report.is_host_usable]
-    no_response = (CheckResult.UNREACHABLE, CheckResult.SILENT)
-    with_response = [report for report in usable if report.result not in no_response]
+    with_response = [report for report in usable if report.result not in _NO_RESPONSE]
     if with_response:
         return with_response[-1]
 

@@ -32,12 +32,14 @@ from app.hosts.kubelet import KubeletGrant
 from app.hosts.registries import DEFAULT
 from app.hosts.routes import Routes, parse_route
 from app.hosts.watch import read_change_time
+from app.names.withdrawals import Withdrawals
 from app.node.tracker import Tracker
 from app.oci.admission import Admission
-from app.oci.key import Key, parse_image_name
+from app.oci.key import Digest, Key, parse_image_name
 from app.outages.check import RegistryChecker
 from app.peers.errors import PeerError
 from app.peers.health import PeerHealth
+from app.source import Query
 from app.telemetry.metrics import Metrics
 from gossip.membership import Member, MemberState
 from lab.fakes.permissive import make_admission
@@ -55,6 +57,8 @@ DAY_S = 24 * 3600
 POLL_S = 3.0
 #: How long the registry takes for a check.
 CHECK_S = 0.5
+#: How long a broadcast takes to reach all nodes.
+GOSSIP_S = 0.2
 
 #: All nodes share these, since no test reads them, and new ones take milliseconds.
 _UNREAD_METRICS = Metrics()
@@ -102,6 +106,11 @@ class GrantingCluster:
         self.nodes: list[GrantingNode] = []
         self.registry = FakeRegistry()
         self.gossip_delay_s = 0.0
+        #: The topic and the payload of each broadcast so far.
+        self.broadcasts: list[tuple[str, bytes]] = []
+        self.has_gossip_budget = True
+        #: The images that the cluster would choose.
+        self.digests_by_tag: dict[Key, Digest] = {}
 
     def wall_clock(self) -> float:
         """Return the Unix time. Each test begins at midnight."""
@@ -178,6 +187,11 @@ class GrantingNode:
         pulls = SimpleNamespace(was_first_to_download=self._first_downloads.__contains__)
         self.public_images = PublicImages(self.grants, checker, pulls, rng, self.cluster.wall_clock)
 
+        images = SimpleNamespace(store=self.store, directory=self.filter, choose=self._choose_image)
+        self.withdrawals = Withdrawals(images, self.grants, rng, self.cluster.wall_clock)
+        self.grants.changed.connect(self.withdrawals.record_change)
+        self.withdrawals.start()
+
         # The tracker's own keys go nowhere, so that `filter` has only claims.
         tracker = Tracker(self.store, _FakeDirectory(self), self._admission, _UNREAD_METRICS)
         tracker.image_named.connect(self.grants.record_image)
@@ -191,7 +205,12 @@ class GrantingNode:
         self.grants.start()
         gevent.sleep(0.001)  # it reads the exchange directory
 
+    def _choose_image(self, query: Query) -> object:
+        digest = self.cluster.digests_by_tag.get(query.key)
+        return digest and SimpleNamespace(digest=digest)
+
     def stop_mirror(self) -> None:
+        self.withdrawals.stop()
         self.grants.stop()
         self.public_images.stop()
 
@@ -207,7 +226,10 @@ class GrantingNode:
         key = key_of(image, repository)
         if is_first_holder:
             self._first_downloads.add(key)
-        self.store.put_image(_tag_of(key), image, updated_at=self.cluster.wall_clock())
+        now = self.cluster.wall_clock()
+        if image.digest not in self.store.contents:
+            self.store.put_blob(image.top.content, sources=(), committed_at=now)
+        self.store.put_image(_tag_of(key), image, updated_at=now)
         return key
 
     def remove_name(self, image: Key) -> None:
@@ -262,6 +284,13 @@ class _FakeDirectory:
         del self.keys[fingerprint]
 
     revoke = withdraw
+
+    def try_broadcast(self, topic: str, payload: bytes) -> bool:
+        if self._cluster.has_gossip_budget:
+            self._cluster.broadcasts.append((topic, payload))
+            for peer in (node for node in self._cluster.nodes if node is not self._node):
+                gevent.spawn_later(GOSSIP_S, peer.withdrawals.receive, topic, payload)
+        return self._cluster.has_gossip_budget
 
     def sample(self, fingerprint: int, maximum: int) -> list[Member]:
         peers = (node for node in self._cluster.nodes if node is not self._node)

@@ -128,6 +128,7 @@ class ResolvingNode:
 
     def stop(self) -> None:
         self.names.watcher.stop()
+        self.names.withdrawals.stop()
         self.upstream.stop()
 
     def create_lease(self, *images: TestImage, keeps_running: bool = False) -> None:
@@ -155,9 +156,11 @@ class ResolvingNode:
         self._record_request(query)
 
         resolver = self.names.resolver
-        result = resolver.resolve(resolver.request_of(query, pod))
+        request = resolver.request_of(query, pod)
+        result = resolver.resolve(request)
         if isinstance(result, Declined):
             self.last_decline = result
+            self.names.record_refusal(request, result)
             self.names.record_decline(query)
             return TagOutcome.LEFT_TO_REGISTRY
 
