@@ -189,6 +189,16 @@ def test_a_host_may_give_this_node_more_than_others_if_it_gets_a_credential(cach
     assert [host.gets_credential for host in route.hosts] == [gets_credential, False]
 
 
+def test_a_host_that_is_named_twice_has_its_first_place_in_the_order_of_a_pull() -> None:
+    text = b'[host."https://a.test"]\n[host."https://digests"]\ncapabilities = ["pull"]\n[host."https://c"]'
+
+    route, _ = parse_route("a.test", text)
+
+    cache, registry = route.hosts  # the registry is also the server, which comes last
+    assert route.hosts_in_pull_order == (registry, cache)
+    assert route.hosts_before_digest_host == 1
+
+
 def test_the_headers_of_containerds_configuration_are_a_credential_for_all_hosts() -> None:
     route, _ = parse_route("a.test", b'[host."https://c"]', headers={"X-Token": ["t"]})
 
