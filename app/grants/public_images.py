@@ -10,11 +10,15 @@ To a registry, thousands of refused requests look like an attack. Two rules keep
   has usually spread before the next one is. Only the node that has brought the image into the cluster checks at once.
 - **A check without success pauses the checks of its whole repository**, on all nodes. After a refusal, the pause lasts
   until the end of the day. A node announces it as a claim (`claims.py`).
+
+A check must not tell a registry a private name that it has never heard. So it needs a name that a pull has stored, and
+follows that pull through the hosts of the hosts.toml, up to the first one that may have given it the image.
 """
 
 import heapq
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 from math import inf
 from random import Random
 from typing import NamedTuple
@@ -24,11 +28,12 @@ import structlog
 from gevent.pool import Pool
 
 from app.background import BackgroundTask
-from app.content.values import Image
+from app.content.values import Image, StoreError
 from app.grants.grantees import EVERYBODY, NODE, Pods
 from app.grants.grants import Grants
+from app.hosts.routes import UpstreamHost
 from app.limited_dict import LimitedDict
-from app.oci.key import Digest, Key
+from app.oci.key import Digest, Key, has_repository, parse_image_name
 from app.outages.check import RegistryChecker
 from app.outages.result import CheckResult
 from app.pulls.table import Pulls
@@ -42,7 +47,7 @@ _REPOSITORY_SHARE = 0.75
 #: A pause ends when the wall clock is next a multiple of its period, so that all nodes make the same claim for it.
 _REFUSAL_PERIOD_S = 24 * 3600
 _FAILURE_PERIOD_S = 15 * 60
-#: The first delay before we try again if containerd can't make the check, as in version 1.x. It doubles each time.
+#: The first delay before we try again if no check is possible, as with containerd 1.x. It doubles each time.
 _MIN_RETRY_DELAY_S = 5.0
 _MAX_PARALLEL_CHECKS = 4
 #: Maximum number of pauses of other nodes to remember. A forgotten one is looked up again.
@@ -190,11 +195,15 @@ class PublicImages:
 
     def _possible_grantees(self, image: Key) -> list[Pods]:
         """Return the grantees that a check of the image's hosts could show, the widest first."""
-        # A host that gets a credential of the node can only show that the node's pool may have the image.
-        shown = {NODE if host.gets_credential else EVERYBODY for host in self.checker.hosts_of(image)}
+        hosts = self._hosts_of_pull(image)
 
-        # Without a known host, a peer may still have the grant, and the hosts.toml may come later.
-        return [grantee for grantee in (EVERYBODY, NODE) if grantee in shown] or [EVERYBODY]
+        # Without a host to ask, a peer may still have the grant, and the hosts.toml may come later.
+        if not any(host.gets_credential for host in hosts):
+            return [EVERYBODY]
+
+        # A host that gets a credential of the node can only show that the node's pool may have the image. If it is the
+        # first, it usually ends the check, and all holders would ask it in search of a wider grant.
+        return [NODE] if hosts[0].gets_credential else [EVERYBODY, NODE]
 
     def _seek_grant(self, candidate: _Candidate, grantee: Pods) -> float | None:
         """Return None if the node has got this grant or a wider one, and otherwise when to try again."""
@@ -219,33 +228,88 @@ class PublicImages:
 
     def _check(self, candidate: _Candidate, grantee: Pods) -> float | None:
         image = candidate.image
-        results = self.checker.check_without_secret(image, with_node_credential=grantee == NODE)
-        if not results:
+        hosts = self._hosts_of_pull(image)
+        if grantee == EVERYBODY:
+            hosts = list(takewhile(lambda host: not host.gets_credential, hosts))
+
+        outcome = self.checker.check_without_secret(image, hosts)
+        if outcome is None:
+            log.debug("image can't be checked without a secret", key=str(image), has_hosts=bool(hosts))
             candidate.retry_delay_s = min(2 * candidate.retry_delay_s, _REFUSAL_PERIOD_S)
             return self.wall_clock() + candidate.retry_delay_s / 2
 
-        has_worked = CheckResult.WORKS in results
-        log.debug("image checked without a secret", key=str(image), grantee=grantee, has_worked=has_worked)
-        if has_worked:
-            self.grants.record(image, grantee)
+        host, result = outcome
+        log.debug("image checked without a secret", key=str(image), grantee=grantee, result=result.name)
+        if result is CheckResult.WORKS:
+            self.grants.record(image, NODE if host.gets_credential else EVERYBODY)
             return None
 
-        pause = self._pause_after(image, grantee, results)
+        pause = self._pause_after(image, grantee, result)
         self._own_pauses.add(pause)
         self._announce_pause(pause)
         return pause.ends_at
 
+    # -- which hosts may hear of it --
+
+    def _hosts_of_pull(self, image: Key) -> Sequence[UpstreamHost]:
+        """Return the hosts that the image's pull has asked until one had it. There are none if it was not pulled."""
+        name = self._find_pulled_name(image)
+        return () if name is None else self.checker.hosts_asked_for(name)
+
+    def _find_pulled_name(self, image: Key) -> Key | None:
+        """Return the tag or digest by which a pull has stored the image in its repository, if one has. May block."""
+        # A pull labels the image with its repository, and `ctr images tag` does not.
+        if not self._has_source_label(image):
+            return None
+
+        # That label has neither the port nor the tag, so only the first name that fits it is surely a pull's. Somebody
+        # may have added the others by hand. k3s labels its imports too.
+        first = self._find_first_record(image)
+        if first is None or first.is_imported:
+            return None
+        name = parse_image_name(first.name)
+        return name if name.repository_name == image.repository_name else None
+
+    def _has_source_label(self, image: Key) -> bool:
+        assert isinstance(image.reference, Digest)
+        store = self.grants.store
+        content = store.contents.get(image.reference)
+        if content is not None and has_repository(content.sources, image):
+            return True
+
+        # The inventory may learn of a new label only with its next listing.
+        try:
+            return has_repository(store.look_up_sources(image.reference), image)
+        except StoreError:
+            return False
+
+    def _find_first_record(self, image: Key) -> Image | None:
+        """Return the record that has first named the image in its repository, at any port of the registry's host."""
+        assert isinstance(image.reference, Digest)
+        store = self.grants.store
+        content = store.contents.get(image.reference)
+        downloaded_at = (content and content.committed_at) or 0.0
+
+        def named_at(record: Image) -> float:
+            # A record that is older than the image has named another one before.
+            return record.created_at if record.created_at >= downloaded_at else record.updated_at
+
+        repository = [(image.registry, image.repository)]
+        records = store.inventory.images_with_target(image.reference)
+        fitting = [record for record in records if has_repository(repository, parse_image_name(record.name))]
+        return min(fitting, key=named_at, default=None)
+
     # -- pauses --
 
-    def _pause_after(self, image: Key, grantee: Pods, results: Collection[CheckResult]) -> _CheckPause:
+    def _pause_after(self, image: Key, grantee: Pods, result: CheckResult) -> _CheckPause:
         """Return the pause that must follow a check without success."""
         of_image, of_repository, after_failure = self._possible_pauses(image, grantee)
 
         # Some registries hide a private repository behind a 404. But if another of its images is public, this one was
         # deleted, which must not hold up the repository's new images.
-        if CheckResult.LACKS in results and self.grants.has_public_image_in(image.repository_name):
+        if result is CheckResult.LACKS and self.grants.has_public_image_in(image.repository_name):
             return of_image
-        return of_repository if any(result in _LASTING_RESULTS for result in results) else after_failure
+        return of_repository if result in _LASTING_RESULTS else after_failure
 
     def _find_pause(self, image: Key, grantee: Pods) -> _CheckPause | None:
         """Return a pause of this node or of a peer that covers the image. May wait for peers."""

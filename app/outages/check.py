@@ -14,6 +14,10 @@ containerd offers two ways. We make both end in an error, so that no image is do
 
 If a registry resolves any tag, the pull of a random name does download that image.
 
+A check tells each host that it asks the image's name, which may be private. If a company's cache has the image, Docker
+Hub behind it never hears of the pull, and must not hear of it from us. So only the checks around a pull that has failed
+at all hosts ask them all at once. The others (`check_in_order`, `check_without_secret`) stop where a pull may stop.
+
 The checks miss these failures, so pulls then fail as they would without Rykte:
 
 - Only clients with a secret see the failure, and it is a token service's error or a broken connection, or the secret
@@ -24,7 +28,7 @@ The checks miss these failures, so pulls then fail as they would without Rykte:
 """
 
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
 import gevent
@@ -32,7 +36,7 @@ import structlog
 from gevent.pool import Group
 
 from app.content.store import ContentStore
-from app.content.values import PullSecret, StoreError
+from app.content.values import NO_LOGIN, PullSecret, StoreError
 from app.hosts.check_file import CHECKS_DIRECTORY, CONTROL_REGISTRY, DEAD_END
 from app.hosts.routes import Routes, UpstreamHost
 from app.oci.key import Digest, Key, Tag, canonical_registry
@@ -84,6 +88,35 @@ class RegistryChecker:
             return combine_hosts([host_check.value for host_check in host_checks if host_check.value])
         finally:
             group.kill(block=False)
+
+    def check_in_order(self, key: Key, timeout_s: float) -> CheckReport:
+        """Return what the registry says about a name whose pull has not failed. Each host gets `timeout_s`.
+
+        The pull may never get past the first host, so we ask the next one only if a pull with any secret would.
+        """
+        routes = self.routes()
+        route = routes.of(key.registry)
+        hosts = route.hosts_in_pull_order
+        reports: dict[UpstreamHost, CheckReport] = {}
+        for host in hosts:
+            report = self._check_host(host, key, routes, timeout_s, secret=None)
+            if report.result in (CheckResult.WORKS, CheckResult.UNKNOWN):
+                return report
+
+            if report.result is CheckResult.LACKS and host != hosts[-1] and self._may_hide(host, key, routes):
+                report = CheckReport(CheckResult.DENIES)
+            reports[host] = report
+            if report.may_serve_others:
+                break
+        return combine_hosts([reports[host] for host in route.hosts if host in reports])
+
+    def _may_hide(self, host: UpstreamHost, key: Key, routes: Routes) -> bool:
+        """Return whether a host that has responded 404 to a check may give this name to a pull with a secret."""
+        # Some hosts give a token to anybody, and then hide their private repositories behind a 404. But containerd
+        # sends a secret only to a host that asks for a login, so a 404 before that question is the same for all pulls.
+        transfer = self._prepare_transfer(host, routes)
+        error = None if transfer is None else transfer.provoke_error(key.image_name, _PUBLIC_TIMEOUT_S, NO_LOGIN)
+        return error is None or read_result(error) is not CheckResult.LACKS
 
     def _check_host(
         self, host: UpstreamHost, key: Key, routes: Routes, timeout_s: float, secret: PullSecret | None
@@ -147,25 +180,24 @@ class RegistryChecker:
             return CheckReport(CheckResult.RESPONDS)
         return replace(report, is_for_random_name=True)
 
-    def check_without_secret(self, image: Key, *, with_node_credential: bool) -> list[CheckResult]:
-        """Ask the hosts for this very digest, one after another until one has it. Return their results.
+    def check_without_secret(
+        self, image: Key, hosts: Sequence[UpstreamHost]
+    ) -> tuple[UpstreamHost, CheckResult] | None:
+        """Ask these hosts for this very digest, one after another. Return the last one that was asked, and its result.
 
-        It asks either the hosts that get a credential of the node, or the others. Those that containerd can't check by
-        a transfer are left out, which in version 1.x are all.
+        Returns None if it comes to a host that containerd can't check by a transfer, which in version 1.x are all.
         """
         routes = self.routes()
-        hosts = [host for host in routes.of(image.registry).hosts if host.gets_credential == with_node_credential]
-        results = []
         for host in hosts:
             transfer = self._prepare_transfer(host, routes)
-            error = None if transfer is None else transfer.provoke_error(image.image_name, _PUBLIC_TIMEOUT_S, None)
-            if error is None:
-                continue
+            result = None if transfer is None else transfer.check_digest(image)
+            if result is None:
+                return None
 
-            results.append(read_result(error))
-            if CheckResult.WORKS in results:
-                break
-        return results
+            # Only a 404 shows that the image's pull has gone on. A host that fails now may have worked then.
+            if result is not CheckResult.LACKS or host == hosts[-1] or self._may_hide(host, image, routes):
+                return host, result
+        return None
 
     def recognize_own_request(self, key: Key, mirror_address: str) -> bool:
         """Return whether this request belongs to our pull of a random name, and note that it has reached the mirror.
@@ -187,9 +219,15 @@ class RegistryChecker:
         """
         return mirror_address == self.routes().of(key.registry).secret_address
 
-    def hosts_of(self, key: Key) -> tuple[UpstreamHost, ...]:
-        """Return the hosts that resolve this key's name, apart from the mirror."""
-        return self.routes().of(key.registry).hosts
+    def hosts_asked_for(self, name: Key) -> tuple[UpstreamHost, ...]:
+        """Return the hosts that a pull of this name asks one after another, as far as checks can follow it."""
+        route = self.routes().of(name.registry)
+
+        # A pull by digest may end at a host that resolves no tags. We don't check such a host: it may be another
+        # peer-to-peer mirror that gives any digest to anybody, which would make all private images public.
+        if isinstance(name.reference, Digest):
+            return route.hosts_in_pull_order[: route.hosts_before_digest_host]
+        return route.hosts_in_pull_order
 
     def leads_only_to_docker_hub(self, key: Key) -> bool:
         """Return whether the key's registry is Docker Hub, and its hosts.toml has no cache, which may be a Harbor."""
@@ -201,7 +239,7 @@ class RegistryChecker:
 
     def has_registry(self, key: Key) -> bool:
         """Return whether the hosts.toml of this key is known to lead to a registry. In an air gap, it does not."""
-        return bool(self.hosts_of(key))
+        return bool(self.routes().of(key.registry).hosts)
 
     def find_problem(self, containerd_major: int) -> str | None:
         """Return why some registry can't be checked as usual, for `rykte doctor`. Sends no request to any registry."""
@@ -211,7 +249,10 @@ class RegistryChecker:
         if containerd_major < 2:  # it makes no transfers, which the rest is about
             return None
         if not routes.knows_headers:
-            return "containerd's configuration can't be read, so its `registry.headers` are unknown"
+            return (
+                "containerd's `registry.headers` are unknown: its configuration can't be read, or a file in"
+                " /etc/containerd/conf.d sets them, and `imports` does not name it"
+            )
 
         for host, directory in _hosts_to_try(routes):
             if self._prepare_transfer(host, routes) is None:
@@ -247,6 +288,23 @@ class _HostTransfer:
         finally:
             cross_check.kill(block=False)
         return _read_report(key, error, secret)
+
+    def check_digest(self, image: Key) -> CheckResult | None:
+        """Return what the host says about a digest without a secret, or None if containerd can't make the transfer."""
+        result = self._ask_without_secret(image)
+        if result is not CheckResult.WORKS:
+            return result
+
+        # A website or a login page responds 200 to everything, and containerd takes that for the manifest. So we
+        # believe a host only if it also refuses a digest that can't exist.
+        control = self._ask_without_secret(_random_name_like(image))
+        if control in (CheckResult.LACKS, CheckResult.DENIES):
+            return CheckResult.WORKS
+        return CheckResult.ERRS if control is CheckResult.WORKS else CheckResult.UNKNOWN
+
+    def _ask_without_secret(self, key: Key) -> CheckResult | None:
+        error = self.provoke_error(key.image_name, _PUBLIC_TIMEOUT_S, secret=None)
+        return None if error is None else read_result(error)
 
     def provoke_error(self, image_name: str, timeout_s: float, secret: PullSecret | None) -> str | None:
         """Return the error with which a transfer of this name ends, or None if containerd can't make the transfer."""

@@ -11,18 +11,20 @@ example, with the fixture `cluster`:
 Time is simulated, so a test may let days pass. Peers see a change of a filter after `cluster.gossip_delay_s`.
 """
 
+import tomllib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import NamedTuple
+from urllib.parse import urlsplit
 
 import gevent
 import msgspec
 
 from app.access.access import Access
-from app.content.values import PullSecret, StoreUnavailable
+from app.content.values import NO_LOGIN, ContentInfo, PullSecret, StoreUnavailable
 from app.grants.claims import Claims
 from app.grants.grants import Grants
 from app.grants.public_images import PublicImages
@@ -75,6 +77,7 @@ class Check(NamedTuple):
     at: float
     image: Key
     has_credential: bool
+    host: str
 
 
 @dataclass
@@ -86,11 +89,23 @@ class FakeRegistry:
     replies: dict[Key, Reply] = field(default_factory=dict)
     #: Whether it gives every image to a request with a header or a client certificate.
     accepts_credentials: bool = True
+    #: These hosts give one reply for all images, also to a credential.
+    replies_by_host: dict[str, Reply] = field(default_factory=dict)
+    #: These hosts ask for a login before they reply, but also accept an anonymous one.
+    hosts_with_login: set[str] = field(default_factory=set)
+    #: The images that exist. Any other digest gets `reply_for_unknown_digest`, and is not listed in `checks`.
+    images: set[Key] = field(default_factory=set)
+    reply_for_unknown_digest: Reply = Reply.HTTP_404
     checks: list[Check] = field(default_factory=list)
 
     def respond(self, check: Check) -> Reply:
+        if check.image not in self.images:
+            return self.reply_for_unknown_digest
+
         self.checks.append(check)
         gevent.sleep(CHECK_S)
+        if check.host in self.replies_by_host:
+            return self.replies_by_host[check.host]
         if check.has_credential and self.accepts_credentials:
             return Reply.DIGEST
         return self.replies.get(check.image, self.reply)
@@ -162,6 +177,8 @@ class GrantingNode:
         self.containerd_major = 2
         #: The login for the registry in containerd's configuration: "" for none, and None if that can't be read.
         self.password: str | None = ""
+        #: The hosts for whose checks containerd finds no directory.
+        self.hosts_without_directory: set[str] = set()
 
         #: Whether its filter matches every key, as a real one does for some keys by mistake.
         self.matches_everything = False
@@ -230,7 +247,15 @@ class GrantingNode:
         if image.digest not in self.store.contents:
             self.store.put_blob(image.top.content, sources=(), committed_at=now)
         self.store.put_image(_tag_of(key), image, updated_at=now)
+        self.label_as_pulled(image, repository)
         return key
+
+    def label_as_pulled(self, image: TestImage, repository: str, *, downloaded_at: float | None = None) -> None:
+        """Give the image's target the label of a pull from this repository, which then has the image."""
+        key = key_of(image, repository)
+        self.cluster.registry.images.add(key)
+        source = key.registry.partition(":")[0], key.repository
+        self.store.inventory.put_blob(image.digest, ContentInfo(image.target.size, frozenset([source]), downloaded_at))
 
     def remove_name(self, image: Key) -> None:
         """Undo `store_image`, but leave the blobs, as containerd does until it collects its garbage."""
@@ -321,16 +346,24 @@ class _FakeTransfers:
     check_files: dict[str, str]
 
     def try_resolve(self, name: str, _timeout_s: float, secret: PullSecret | None, host_dir: str) -> str:
-        assert secret is None, "a check for a public image must have no secret"
+        assert secret in (None, NO_LOGIN), "a check for a public image must have no secret"
         if self.node.containerd_major < 2:
             self.node.impossible_checks += 1
             raise StoreUnavailable("UNIMPLEMENTED")
 
         # This trial comes before each check, and reaches no registry.
         if name.startswith(CONTROL_REGISTRY):
+            if any(host in self.check_files[Path(host_dir).name] for host in self.node.hosts_without_directory):
+                return Reply.NO_CONNECTION.value
             return Reply.NO_CONNECTION_TO_DEAD_END.value
 
         settings = self.check_files[Path(host_dir).name]
         has_credential = "X-Token" in settings or "client" in settings
         cluster = self.node.cluster
-        return cluster.registry.respond(Check(cluster.wall_clock(), parse_image_name(name), has_credential)).value
+        (url,) = tomllib.loads(settings)["host"]
+        host = urlsplit(url).netloc
+        if secret is NO_LOGIN and host in cluster.registry.hosts_with_login:
+            return Reply.BROKEN_CONNECTION.value  # containerd's error is the end of our stream
+
+        check = Check(cluster.wall_clock(), parse_image_name(name), has_credential, host)
+        return cluster.registry.respond(check).value

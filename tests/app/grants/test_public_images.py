@@ -18,6 +18,7 @@ from tests.app.grants.granting_cluster import (
     DAY_S,
     IMAGE,
     OTHER_IMAGE,
+    PLAIN_HOSTS_TOML,
     REPOSITORY,
     GrantingCluster,
     GrantingNode,
@@ -30,6 +31,9 @@ WITH_HEADER = 'server = "https://a.test"\nheader = {X-Token = "blue"}\n[host."ht
 WITH_CERTIFICATE = 'server = "https://a.test"\nclient = "n.pem"\n[host."https://a.test"]\nclient = "n.pem"'
 #: A cache that gets a header, and behind it the registry, which gets none.
 CACHE_WITH_HEADER = '[host."https://cache.test".header]\nX-Token = "blue"'
+OPEN_CACHE = '[host."https://cache.test"]'
+#: containerd asks this cache for digests, but not for tags.
+CACHE_FOR_DIGESTS = f'{OPEN_CACHE}\ncapabilities = ["pull"]'
 #: Long enough for all checks that are due in a cluster of up to 50 nodes.
 SETTLED_S = 120.0
 
@@ -51,6 +55,10 @@ def _images(count: int) -> list[TestImage]:
 
 def _checked_images(cluster: GrantingCluster) -> list[Key]:
     return [check.image for check in cluster.registry.checks]
+
+
+def _asked_hosts(cluster: GrantingCluster) -> list[str]:
+    return list(dict.fromkeys(check.host for check in cluster.registry.checks))
 
 
 # -- what a check earns --
@@ -79,31 +87,30 @@ def test_a_check_with_a_credential_of_the_node_earns_a_grant_only_for_its_pool(
     assert len(cluster.registry.checks) == 1  # no later check could show more
 
 
-@pytest.mark.parametrize(
-    ("reply_without_credential", "grantee"),
-    [pytest.param(Reply.DIGEST, EVERYBODY, id="public"), pytest.param(Reply.HTTP_401, NODE, id="private")],
-)
-def test_a_host_that_gets_no_credential_is_asked_first(
-    cluster: GrantingCluster, reply_without_credential: Reply, grantee: str
-) -> None:
-    cluster.registry.reply = reply_without_credential
-    (holder,) = _add_holders(cluster, 1, IMAGE, hosts_toml=CACHE_WITH_HEADER)
-
-    cluster.pass_time(SETTLED_S)
-
-    assert holder.grants.own_grantees(KEY) == {grantee}
-
-
 def test_the_refusal_of_a_host_without_a_credential_does_not_pause_one_with_it(cluster: GrantingCluster) -> None:
+    cluster.registry.replies_by_host["cache.test"] = Reply.HTTP_404
+    hosts_toml = f'{OPEN_CACHE}\n[host."https://a.test".header]\nX-Token = "blue"'
     blue, green = (
-        _add_holders(cluster, 1, *_images(3), hosts_toml=CACHE_WITH_HEADER, pool=pool)[0] for pool in ("blue", "green")
+        _add_holders(cluster, 1, *_images(3), hosts_toml=hosts_toml, pool=pool)[0] for pool in ("blue", "green")
     )
 
     cluster.pass_time(SETTLED_S)
 
     assert blue.grants.images_without_grant() == []
     assert green.grants.images_without_grant() == []
-    assert sum(not check.has_credential for check in cluster.registry.checks) <= 2  # one for each node
+    # The open cache gets two requests for its 404 on the way to each grant, and at most one more from each node.
+    assert sum(not check.has_credential for check in cluster.registry.checks) <= 2 * 6 + 2
+
+
+def test_the_holders_of_a_pool_share_one_check_at_a_cache_with_a_credential(cluster: GrantingCluster) -> None:
+    holders = _add_holders(cluster, 1, IMAGE, hosts_toml=CACHE_WITH_HEADER)
+    cluster.pass_time(SETTLED_S)
+
+    holders += _add_holders(cluster, 5, IMAGE, hosts_toml=CACHE_WITH_HEADER)
+    cluster.pass_time(3 * DAY_S)
+
+    assert [holder.grants.own_grantees(KEY) for holder in holders] == [{NODE}] * 6
+    assert len(cluster.registry.checks) == 1
 
 
 def test_a_node_of_another_pool_does_not_copy_the_grant_of_a_pool(cluster: GrantingCluster) -> None:
@@ -129,6 +136,176 @@ def test_the_refusal_of_one_pool_does_not_pause_the_checks_of_another(cluster: G
     cluster.pass_time(SETTLED_S)
 
     assert holder.grants.own_grantees(KEY) == {NODE}
+
+
+# -- a host that responds 200 must also refuse a digest that can't exist --
+
+with_and_without_credential = pytest.mark.parametrize(
+    ("hosts_toml", "grantee"),
+    [pytest.param(PLAIN_HOSTS_TOML, EVERYBODY, id="no credential"), pytest.param(WITH_HEADER, NODE, id="a header")],
+)
+
+
+@with_and_without_credential
+@pytest.mark.parametrize("control_reply", list(Reply))
+def test_a_digest_counts_only_from_a_host_that_refuses_an_unknown_one(
+    cluster: GrantingCluster, hosts_toml: str, grantee: str, control_reply: Reply
+) -> None:
+    cluster.registry.reply = Reply.DIGEST
+    cluster.registry.reply_for_unknown_digest = control_reply
+    (holder,) = _add_holders(cluster, 1, IMAGE, hosts_toml=hosts_toml)
+
+    cluster.pass_time(SETTLED_S)
+
+    is_refusal = control_reply in (Reply.HTTP_404, Reply.HTTP_401)
+    assert holder.grants.own_grantees(KEY) == ({grantee} if is_refusal else set())
+
+
+@pytest.mark.parametrize(
+    ("control_reply", "pause_s"),
+    [
+        pytest.param(Reply.DIGEST, DAY_S, id="a website"),
+        pytest.param(Reply.HTTP_429, 15 * 60, id="429"),
+        pytest.param(Reply.HTTP_502, 15 * 60, id="502"),
+        pytest.param(Reply.CHECK_TIMED_OUT, 15 * 60, id="timeout"),
+        pytest.param(Reply.MALFORMED_HEADER, 15 * 60, id="an unknown error"),
+    ],
+)
+def test_a_control_that_proves_nothing_causes_only_the_short_pause(
+    cluster: GrantingCluster, control_reply: Reply, pause_s: float
+) -> None:
+    cluster.registry.reply = Reply.DIGEST
+    cluster.registry.reply_for_unknown_digest = control_reply
+    (holder,) = _add_holders(cluster, 1, IMAGE)
+    cluster.pass_time(SETTLED_S)
+    cluster.registry.reply_for_unknown_digest = Reply.HTTP_404
+
+    cluster.pass_time(pause_s - 2 * SETTLED_S)
+    assert holder.grants.own_grantees(KEY) == set()
+
+    cluster.pass_time(2 * SETTLED_S)
+    assert holder.grants.own_grantees(KEY) == {EVERYBODY}
+
+
+# -- no host hears of an image that its pull has not reached --
+
+
+@pytest.mark.parametrize(
+    ("hosts_toml", "grantee"),
+    [pytest.param(OPEN_CACHE, EVERYBODY, id="open"), pytest.param(CACHE_WITH_HEADER, NODE, id="with a header")],
+)
+@pytest.mark.parametrize("reply_of_cache", [reply for reply in Reply if reply is not Reply.HTTP_404])
+def test_any_reply_of_a_cache_but_404_ends_the_check(
+    cluster: GrantingCluster, hosts_toml: str, grantee: str, reply_of_cache: Reply
+) -> None:
+    cluster.registry.replies_by_host = {"cache.test": reply_of_cache, "a.test": Reply.DIGEST}
+    (holder,) = _add_holders(cluster, 1, IMAGE, hosts_toml=hosts_toml)
+
+    cluster.pass_time(SETTLED_S)
+
+    assert _asked_hosts(cluster) == ["cache.test"]
+    assert holder.grants.own_grantees(KEY) == ({grantee} if reply_of_cache is Reply.DIGEST else set())
+
+
+@pytest.mark.parametrize("hosts_toml", [OPEN_CACHE, CACHE_WITH_HEADER], ids=["open", "with a header"])
+def test_the_check_goes_on_after_a_404_that_every_pull_gets(cluster: GrantingCluster, hosts_toml: str) -> None:
+    cluster.registry.replies_by_host = {"cache.test": Reply.HTTP_404, "a.test": Reply.DIGEST}
+    (holder,) = _add_holders(cluster, 1, IMAGE, hosts_toml=hosts_toml)
+
+    cluster.pass_time(SETTLED_S)
+
+    assert _asked_hosts(cluster) == ["cache.test", "a.test"]
+    assert holder.grants.own_grantees(KEY) == {EVERYBODY}
+
+
+def test_a_404_behind_a_login_ends_the_check(cluster: GrantingCluster) -> None:
+    """The cache may hide a private repository, and may have given the image to the pull's secret."""
+    cluster.registry.replies_by_host["cache.test"] = Reply.HTTP_404
+    cluster.registry.hosts_with_login.add("cache.test")
+    _add_holders(cluster, 1, IMAGE, hosts_toml=OPEN_CACHE)
+
+    cluster.pass_time(3 * DAY_S)
+
+    assert _asked_hosts(cluster) == ["cache.test"]
+
+
+def test_a_host_that_cannot_be_checked_ends_the_check(cluster: GrantingCluster) -> None:
+    (holder,) = _add_holders(cluster, 1, IMAGE, hosts_toml=OPEN_CACHE)
+    holder.hosts_without_directory.add("cache.test")
+
+    cluster.pass_time(SETTLED_S)
+
+    assert _asked_hosts(cluster) == []
+
+
+def test_a_host_that_the_file_names_twice_is_asked_at_its_first_place(cluster: GrantingCluster) -> None:
+    """The registry is the file's `server` too, which comes last."""
+    _add_holders(cluster, 1, IMAGE, hosts_toml=f"{PLAIN_HOSTS_TOML}\n{OPEN_CACHE}")
+
+    cluster.pass_time(SETTLED_S)
+
+    assert _asked_hosts(cluster) == ["a.test"]
+
+
+@pytest.mark.parametrize(
+    ("hosts_toml", "names", "asked_hosts"),
+    [
+        pytest.param(CACHE_FOR_DIGESTS, [":v1", f"@{IMAGE.digest}"], ["a.test"], id="pulled by tag"),
+        pytest.param(CACHE_FOR_DIGESTS, [f"@{IMAGE.digest}"], [], id="pulled by digest"),
+        pytest.param(CACHE_FOR_DIGESTS, [f"@{IMAGE.digest}", ":v1"], [], id="pulled by digest, tagged by hand"),
+        pytest.param(
+            f"{PLAIN_HOSTS_TOML}\n{CACHE_FOR_DIGESTS}", [f"@{IMAGE.digest}"], ["a.test"], id="behind the registry"
+        ),
+    ],
+)
+def test_only_a_pull_by_tag_has_surely_passed_a_cache_for_digests(
+    cluster: GrantingCluster, hosts_toml: str, names: list[str], asked_hosts: list[str]
+) -> None:
+    (holder,) = _add_holders(cluster, 1, hosts_toml=hosts_toml)
+    holder.store.put_blob(IMAGE.top.content, sources=())
+    holder.label_as_pulled(IMAGE, REPOSITORY)
+
+    for created_at, name in enumerate(names):
+        holder.store.inventory.put_image(Image(REPOSITORY + name, IMAGE.target, created_at, created_at))
+    holder.store.report_changes()
+    cluster.pass_time(SETTLED_S)
+
+    assert _asked_hosts(cluster) == asked_hosts
+
+
+@pytest.mark.parametrize("is_found_at_start", [False, True], ids=["new", "found at the start"])
+@pytest.mark.parametrize("created_at", [pytest.param(300, id="added"), pytest.param(50, id="moved from an old image")])
+@pytest.mark.parametrize("repository", ["b.test/shop/web", "a.test/shop/other", "a.test:5000/shop/web"])
+def test_a_name_that_was_set_by_hand_is_not_checked(
+    cluster: GrantingCluster, repository: str, created_at: float, is_found_at_start: bool
+) -> None:
+    cluster.registry.reply = Reply.DIGEST
+    cluster.registry.images.add(key_of(IMAGE, repository))
+    holder = cluster.add_node()
+    holder.store.put_blob(IMAGE.top.content, sources=())
+    holder.label_as_pulled(IMAGE, REPOSITORY, downloaded_at=100)
+    holder.store.inventory.put_image(Image(f"{REPOSITORY}:v1", IMAGE.target, updated_at=101, created_at=101))
+    holder.store.report_changes()
+    if not is_found_at_start:
+        holder.public_images.start()
+        cluster.pass_time(SETTLED_S)
+
+    holder.store.inventory.put_image(Image(f"{repository}:v1", IMAGE.target, updated_at=300, created_at=created_at))
+    holder.store.report_changes()
+    if is_found_at_start:
+        holder.public_images.start()
+    cluster.pass_time(SETTLED_S)
+
+    assert _checked_images(cluster) == [KEY]
+
+
+def test_an_image_that_was_pulled_from_two_repositories_is_checked_in_both(cluster: GrantingCluster) -> None:
+    (holder,) = _add_holders(cluster, 1, IMAGE)
+
+    second = holder.store_image(IMAGE, "a.test/shop/other")
+    cluster.pass_time(SETTLED_S)
+
+    assert set(_checked_images(cluster)) == {KEY, second}
 
 
 # -- public images take few checks --
@@ -363,6 +540,7 @@ def test_an_image_that_the_cluster_never_resolves_is_not_checked(cluster: Granti
 def test_a_registry_does_not_learn_the_name_of_an_imported_image(cluster: GrantingCluster) -> None:
     (holder,) = _add_holders(cluster, 1)
     holder.store.put_blob(IMAGE.top.content, sources=())
+    holder.label_as_pulled(IMAGE, REPOSITORY)  # as k3s does for its imports
 
     holder.store.inventory.put_image(Image(f"{REPOSITORY}:v1", IMAGE.target, cluster.wall_clock(), is_imported=True))
     holder.store.report_changes()

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from enum import Enum
 from pathlib import Path
 
-from app.content.values import PullSecret, StoreUnavailable
+from app.content.values import NO_LOGIN, PullSecret, StoreUnavailable
 from app.hosts.check_file import CONTROL_REGISTRY, DEAD_END
 from app.hosts.lookup import hosts_file
 from app.hosts.registries import Registry
@@ -66,6 +66,8 @@ class FakeContainerd:
         self.replies_for_tag = {REGISTRY_API: Reply.HTTP_502, CACHE_API: Reply.HTTP_502}
         #: What the registry of `TAG` gives for a random name. With such a name, a check can download nothing.
         self.reply_for_random_name = Reply.HTTP_404
+        #: These hosts ask for a login before they reply, but also accept an anonymous one.
+        self.hosts_with_login: set[str] = set()
         #: Whether the CRI plugin is on: the API with which the kubelet pulls, and so does `try_pull`.
         self.has_cri = True
 
@@ -83,6 +85,8 @@ class FakeContainerd:
 
         if name == TAG.image_name:
             self.transfers.append((api, secret))
+            if secret is NO_LOGIN and api in self.hosts_with_login:
+                return Reply.BROKEN_CONNECTION.value  # containerd's error is the end of our stream
             return self.replies_for_tag[api].value
 
         assert secret is None, "a transfer of another name must not have the pod's secret"
