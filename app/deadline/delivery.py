@@ -109,7 +109,7 @@ class DeliveryChecks:
     def _run_check(self, key: Key) -> None:
         result = CheckResult.UNKNOWN
         try:
-            result = self._registries.check_once(key).result
+            result = self._registries.check_once(key, in_order=True).result
         finally:
             # A failure that has not proved an outage yet may be brief, so it is checked again soon. All other results,
             # good ones too, are kept for the longer interval at which `app/outages` checks during an outage.

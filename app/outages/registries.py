@@ -157,12 +157,14 @@ class Registries:
 
     # -- checks; these block until containerd has a result --
 
-    def check_once(self, key: Key, secret: PullSecret | None = None, *, is_short: bool = False) -> CheckReport:
-        """Check a tag or a digest, and record the result."""
+    def check_once(
+        self, key: Key, secret: PullSecret | None = None, *, is_short: bool = False, in_order: bool = False
+    ) -> CheckReport:
+        """Check a tag or a digest, and record the result. `in_order` is for a pull that has not failed."""
         health = self._track_registry(key)
         timeout_s = SHORT_CHECK_TIMEOUT_S if is_short else CHECK_TIMEOUT_S
         began_at = self.clock()
-        report = self.checker(key, timeout_s, secret)
+        report = self.checker.check_in_order(key, timeout_s) if in_order else self.checker(key, timeout_s, secret)
         now = self.clock()
 
         # The caller gets the timeout of a short check, but it must extend no streak. A registry that is back, but slow,
@@ -202,7 +204,7 @@ class Registries:
         health = self._track_registry(name)
         health.record_unresolved_pull(began_at)
 
-        report = health.report_since(name, began_at) or self.check_once(name)
+        report = health.report_since(name, began_at) or self.check_once(name, in_order=True)
         if report.result.is_failure:
             self._start_polling(health, name)
 

@@ -9,18 +9,24 @@ While a registry fails, pods may get outdated images from other nodes. So a doub
 `test_check_fallback.py` has the checks that can't use a transfer, and `test_check_secrets.py` those with a pull secret.
 """
 
+from math import inf
 from pathlib import Path
+from random import Random
 
+import gevent
 import pytest
 
 from app.access.access import bearer_header
+from app.deadline.delivery import DeliveryChecks
 from app.hosts.files import HostsFiles
 from app.hosts.lookup import read_routes
 from app.hosts.mirrors import Mirrors
 from app.hosts.registries import Registry
 from app.hosts.routes import Routes
 from app.outages.check import RegistryChecker
+from app.outages.registries import Registries
 from app.outages.result import CheckResult
+from lab.fakes.clock import FakeClock
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import MIRROR_ADDRESS
 from tests.app.outages.check_results import (
@@ -33,7 +39,7 @@ from tests.app.outages.check_results import (
     NO_RESULT,
     TIMED_OUT,
 )
-from tests.app.outages.checking_node import ONLY_REGISTRY, WITH_CACHE, CheckingNode
+from tests.app.outages.checking_node import ONLY_REGISTRY, TIMEOUT_S, WITH_CACHE, CheckingNode
 from tests.app.outages.fake_containerd import CACHE_API, REGISTRY_API, SECRET, TAG, Reply
 
 # -- which hosts are asked, and whose reply counts --
@@ -93,6 +99,66 @@ def test_the_server_in_hosts_toml_replaces_the_host_in_the_image_name(tmp_path: 
     assert node.containerd.transfers == [(CACHE_API, SECRET)]
     assert node.containerd.pulls == []  # the checker has not fallen back to an ordinary pull
     assert node.checker.find_problem(containerd_major=2) is None  # no warning for `rykte doctor`
+
+
+# -- a pull that has not failed may never get past the cache, so the registry must not learn its name from a check --
+
+
+@pytest.mark.parametrize(
+    ("cache", "has_login", "asked_hosts", "result"),
+    [
+        pytest.param(Reply.DIGEST, False, {CACHE_API}, GOT_DIGEST, id="the cache has it"),
+        pytest.param(Reply.HTTP_401, True, {CACHE_API}, GOT_401, id="it may accept the pull's secret"),
+        pytest.param(Reply.HTTP_404, True, {CACHE_API}, GOT_401, id="it may hide the image"),
+        pytest.param(Reply.NO_CONNECTION_TO_DEAD_END, False, {CACHE_API}, NO_RESULT, id="it can't be checked"),
+        pytest.param(Reply.HTTP_404, False, {CACHE_API, REGISTRY_API}, GOT_429, id="it lacks the image"),
+        pytest.param(Reply.HTTP_502, False, {CACHE_API, REGISTRY_API}, GOT_429, id="it fails"),
+        pytest.param(Reply.NO_HEADERS_IN_TIME, False, {CACHE_API, REGISTRY_API}, GOT_429, id="it hangs"),
+    ],
+)
+def test_a_check_in_order_goes_on_only_where_every_pull_would(
+    tmp_path: Path, cache: Reply, has_login: bool, asked_hosts: set[str], result: CheckResult
+) -> None:
+    node = CheckingNode(tmp_path, WITH_CACHE)
+    node.containerd.replies_for_tag = {CACHE_API: cache, REGISTRY_API: Reply.HTTP_429}
+    node.containerd.hosts_with_login = {CACHE_API} if has_login else set()
+
+    report = node.checker.check_in_order(TAG, TIMEOUT_S)
+
+    assert {host for host, _secret in node.containerd.transfers} == asked_hosts
+    assert report.result is result
+
+
+@pytest.mark.parametrize("cache", [Reply.HTTP_404, Reply.HTTP_502, Reply.NO_CONNECTION, Reply.NO_HEADERS_IN_TIME])
+@pytest.mark.parametrize("registry", [Reply.DIGEST, Reply.HTTP_502, Reply.NO_CONNECTION, Reply.NO_HEADERS_IN_TIME])
+def test_a_check_in_order_sees_the_same_outages(tmp_path: Path, cache: Reply, registry: Reply) -> None:
+    node = CheckingNode(tmp_path, WITH_CACHE)
+    node.containerd.replies_for_tag = {CACHE_API: cache, REGISTRY_API: registry}
+
+    assert node.checker.check_in_order(TAG, TIMEOUT_S).result is node.check()
+
+
+def test_the_check_for_a_slow_pull_stays_at_the_cache_that_has_the_image(tmp_path: Path) -> None:
+    node = CheckingNode(tmp_path, WITH_CACHE)
+    node.containerd.replies_for_tag[CACHE_API] = Reply.DIGEST
+    registries = Registries(node.checker, FakeClock(), Random(0), FakeStore())
+
+    registries.check_unresolved_pull(TAG, began_at=0.0)
+
+    assert node.containerd.transfers == [(CACHE_API, None)]
+
+
+def test_the_check_before_a_fallback_stays_at_the_cache_that_has_the_image(tmp_path: Path) -> None:
+    node = CheckingNode(tmp_path, WITH_CACHE)
+    node.containerd.replies_for_tag[CACHE_API] = Reply.DIGEST
+    clock = FakeClock()
+    delivery = DeliveryChecks(Registries(node.checker, clock, Random(0), FakeStore()), clock)
+
+    delivery.check_delivery(TAG, resolved_at=-inf)
+    gevent.idle()
+
+    assert delivery.check_delivery(TAG, resolved_at=-inf)
+    assert node.containerd.transfers == [(CACHE_API, None)]
 
 
 # -- errors that the registry may not have caused --
