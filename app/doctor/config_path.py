@@ -64,7 +64,7 @@ def overriding_drop_in(main_file: Path, version: ContainerdVersion, certs_dir: P
     Returns None if no drop-in does that, or if the files can't be read.
     """
     with suppress(UnreadableConfig, *INVALID_VALUE_ERRORS):
-        files = read_with_imports(main_file)
+        files = read_with_imports(main_file, version)
         right_file = ContainerdConfigFile.with_config_path(str(certs_dir))
 
         # The last drop-in is at fault that spoils the setting even if the file just before it has the right value.

@@ -7,8 +7,12 @@ the kubelet, has had three names. Which of them counts depends on each file's `v
     [plugins."io.containerd.grpc.v1.cri".registry]    # the name in version 2
     config_path = "/etc/containerd/certs.d"
 
-containerd 2.3 takes this setting, but 2.1 ignores it, and so does 2.3 with `version = 4`. Sources: `LoadConfig` in
-containerd's package `server/config`, and `configMigration` in its plugin `cri/images`.
+containerd 2.3 takes this setting, but 2.1 ignores it, and so does 2.3 with `version = 4`.
+
+Since 2.3.9 and 2.4.4, a main file without `imports` has *default imports*: `/etc/containerd/conf.d/*.toml`, wherever
+the main file is, and also if it is missing. `imports = []` turns them off. 2.2.10 and all older series have none.
+
+Sources: `LoadConfig` in containerd's package `server/config`, and `configMigration` in its plugin `cri/images`.
 """
 
 from collections import deque
@@ -36,6 +40,12 @@ _MIGRATED_KEYS = ("registry", "max_concurrent_downloads", "image_pull_progress_t
 _MIGRATED_SUBTABLE_KEYS = ("disable_snapshot_annotations", "discard_unpacked_layers")
 #: From this release on, containerd migrates each file by its own `version`. Earlier ones migrate the merged files.
 _MIGRATES_EACH_FILE_SINCE = ContainerdVersion(2, 3)
+#: The directory of the default imports.
+DEFAULT_IMPORTS_DIR = Path("/etc/containerd/conf.d")
+#: All later releases have default imports.
+LAST_WITHOUT_DEFAULT_IMPORTS = ContainerdVersion(2, 4, 3)
+#: The series 2.3 has them too, from this release on.
+_FIRST_2_3_WITH_DEFAULT_IMPORTS = ContainerdVersion(2, 3, 9)
 
 
 class UnreadableConfig(Exception):
@@ -79,9 +89,18 @@ def find_routes(certs_dir: Path, config_file: Path) -> Routes:
 
 
 def read_registry_headers(config_file: Path) -> RegistryHeaders | None:
-    """Return `registry.headers`, which containerd sends to all hosts, or None if the configuration can't be read."""
+    """Return `registry.headers`, which containerd sends to all hosts, or None if they are unknown."""
+    # `rykte mirror add` writes the headers for the checks, and can't ask containerd for its version. A wrong guess
+    # about the default imports would be unsafe either way. A check without a header of the pulls can take a gateway's
+    # 502 for an outage, and one with a header that they lack can earn a grant that they must not have.
+    with_defaults = _read_headers(config_file, UNKNOWN_VERSION)
+    without_defaults = _read_headers(config_file, LAST_WITHOUT_DEFAULT_IMPORTS)
+    return with_defaults if with_defaults == without_defaults else None
+
+
+def _read_headers(config_file: Path, version: ContainerdVersion) -> RegistryHeaders | None:
     try:
-        headers = cri_table(read_with_imports(config_file)).get("registry", {}).get("headers", {})
+        headers = cri_table(read_with_imports(config_file, version)).get("registry", {}).get("headers", {})
         return {name: [str(value) for value in values] for name, values in headers.items()}
     except (UnreadableConfig, AttributeError, TypeError, ValueError) as error:
         # containerd also runs without a file, and then has no such headers.
@@ -90,11 +109,14 @@ def read_registry_headers(config_file: Path) -> RegistryHeaders | None:
         return None
 
 
-def read_with_imports(main_file: Path) -> list[ContainerdConfigFile]:
-    """Return this file and all that it imports, in containerd's order. Raises `UnreadableConfig`."""
-    files = []
-    seen_paths = set()
-    pending_paths = deque([main_file])
+def read_with_imports(main_file: Path, version: ContainerdVersion = UNKNOWN_VERSION) -> list[ContainerdConfigFile]:
+    """Return this file and all that it imports, in containerd's order. Raises `UnreadableConfig`.
+
+    An unknown release counts as a current one.
+    """
+    files = [_read_main_file(main_file, version)]
+    seen_paths = {main_file.resolve()}
+    pending_paths = deque(_find_imports(files[0]))
     while pending_paths:
         path = pending_paths.popleft()
 
@@ -105,11 +127,36 @@ def read_with_imports(main_file: Path) -> list[ContainerdConfigFile]:
 
         file = ContainerdConfigFile(path, _read_toml(path))
         files.append(file)
-
-        # `Path.glob` takes only relative patterns.
-        for pattern in file.import_patterns:
-            pending_paths.extend(sorted(Path("/").glob(str(pattern).lstrip("/"))))
+        pending_paths.extend(_find_imports(file))
     return files
+
+
+def _read_main_file(path: Path, version: ContainerdVersion) -> ContainerdConfigFile:
+    """Return the main file, with the default imports if this release has them."""
+    if not _has_default_imports(version):
+        return ContainerdConfigFile(path, _read_toml(path))
+
+    # Without any file, we can't tell a containerd that has none from a pod that does not see it. That stays an error.
+    defaults = ContainerdConfigFile(path, {"imports": [f"{DEFAULT_IMPORTS_DIR}/*.toml"]})
+    try:
+        return ContainerdConfigFile(path, defaults.document | _read_toml(path))
+    except UnreadableConfig as error:
+        if isinstance(error.__cause__, FileNotFoundError) and _find_imports(defaults):
+            return defaults
+        raise
+
+
+def _has_default_imports(version: ContainerdVersion) -> bool:
+    if version.series == _FIRST_2_3_WITH_DEFAULT_IMPORTS.series:
+        return version >= _FIRST_2_3_WITH_DEFAULT_IMPORTS
+    return version > LAST_WITHOUT_DEFAULT_IMPORTS or not version.is_known
+
+
+def _find_imports(file: ContainerdConfigFile) -> list[Path]:
+    paths = []
+    for pattern in file.import_patterns:
+        paths += sorted(Path("/").glob(str(pattern).lstrip("/")))  # `Path.glob` takes only relative patterns
+    return paths
 
 
 def _read_toml(path: Path) -> dict[str, Any]:

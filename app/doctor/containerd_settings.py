@@ -105,7 +105,7 @@ class ContainerdSettings:
     def from_file(cls, main_file: Path, version: ContainerdVersion = UNKNOWN_VERSION) -> Self:
         """Return the settings that this release reads in a file and its imports. Raises `UnreadableConfig`."""
         try:
-            files = read_with_imports(main_file)
+            files = read_with_imports(main_file, version)
             cri = cri_table(files, version)
             transfer = merge_documents(file.plugins.get(_TRANSFER_PLUGIN, {}) for file in files)
             pulls_locally = _selects_local_pulls(cri)

@@ -17,8 +17,11 @@ from typing import Any
 
 import pytest
 
+from app.doctor import containerd_files
 from app.doctor.config_path import overriding_drop_in
 from app.doctor.containerd import parse_version
+from app.doctor.containerd_files import merge_documents, read_with_imports
+from lab.constants import set_constant
 from lab.docs.blocks import ROOT
 from lab.nodes.command import run
 from lab.nodes.containerd import Release
@@ -87,6 +90,23 @@ class Sandbox:
         assert dump.returncode == 0, dump.stderr
         return tomllib.loads(dump.stdout) | {"imports": None}
 
+    def compare_setting(self, name: str) -> tuple[Any, Any]:
+        """Return a top-level setting as containerd reads it without `--config`, and as we do. It is 0 by default."""
+        # containerd 1.x runs with its defaults if it has no file, but refuses to dump them.
+        has_only_defaults = self.release.config_version() == 2 and "config.toml" not in self.read_files()
+        dump = self._run_shell("containerd config default" if has_only_defaults else "containerd config dump")
+        assert dump.returncode == 0, dump.stderr
+
+        usual_dir = containerd_files.DEFAULT_IMPORTS_DIR
+        set_constant(containerd_files, "DEFAULT_IMPORTS_DIR", self.etc / usual_dir.relative_to("/etc/containerd"))
+        try:
+            files = read_with_imports(self.etc / "config.toml", parse_version(self.release.verified_version()))
+        except containerd_files.UnreadableConfig:
+            files = []
+        finally:
+            set_constant(containerd_files, "DEFAULT_IMPORTS_DIR", usual_dir)
+        return tomllib.loads(dump.stdout)[name], merge_documents(file.document for file in files).get(name, 0)
+
     def drop_in_blamed_by_doctor(self) -> Path | None:
         return overriding_drop_in(self.etc / "config.toml", parse_version(self.release.verified_version()), Path(CERTS))
 
@@ -135,6 +155,25 @@ def assert_script_fails_and_changes_no_file(sandbox: Sandbox, reason: str, *, re
     assert reason in script.stderr
     assert sandbox.count_restarts() == restarts
     assert sandbox.read_files() == files_before
+
+
+@pytest.mark.parametrize(
+    "main_file",
+    [
+        pytest.param({}, id="no main file"),
+        pytest.param({"config.toml": "version = 2"}, id="no imports"),
+        pytest.param({"config.toml": "version = 2\nimports = []"}, id="empty imports"),
+        pytest.param({"config.toml": 'version = 2\nimports = ["$ETC/other.d/*.toml"]'}, id="other imports"),
+    ],
+)
+def test_we_read_a_drop_in_that_no_file_names_only_if_containerd_does(
+    sandbox: Sandbox, main_file: dict[str, str]
+) -> None:
+    sandbox.write_files({**main_file, "conf.d/a.toml": "version = 2\noom_score = 7"})
+
+    containerds_value, our_value = sandbox.compare_setting("oom_score")
+
+    assert our_value == containerds_value
 
 
 # The script sets the path, and changes no other setting.

@@ -10,7 +10,8 @@ from tests.app.doctor.fake_node import (
     FakeNode,
 )
 
-MAJOR, MINOR = NEWEST_TESTED_SERIES
+MAJOR = NEWEST_TESTED_SERIES.major
+MINOR = NEWEST_TESTED_SERIES.minor
 
 
 def test_the_newest_tested_series_is_that_of_the_lab() -> None:

@@ -1,9 +1,12 @@
 """Tests for reading containerd's config.toml with the files that it imports."""
 
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from app.doctor import containerd_files
+from app.doctor.containerd import parse_version
 from app.doctor.containerd_files import (
     UnreadableConfig,
     find_routes,
@@ -12,6 +15,7 @@ from app.doctor.containerd_files import (
     read_with_imports,
 )
 from app.hosts.check_file import RegistryHeaders
+from lab.constants import set_constant
 
 
 def _write_config_file(path: Path, *, imports: list[str], sets: list[str]) -> None:
@@ -77,3 +81,84 @@ def test_the_headers_for_all_registries_come_from_containerds_config(
 
     assert read_registry_headers(config) == headers
     assert find_routes(tmp_path / "certs.d", config).knows_headers is (headers is not None)
+
+
+# -- the default imports --
+
+HEADER = 'version = 3\n[plugins."io.containerd.cri.v1.images".registry.headers]\nK = ["a"]'
+
+
+@pytest.fixture
+def drop_in(tmp_path: Path) -> Iterator[Path]:
+    """An empty file in the directory of the default imports, which is not beside the main file."""
+    usual_dir = containerd_files.DEFAULT_IMPORTS_DIR
+    path = tmp_path / "etc/conf.d/drop-in.toml"
+    path.parent.mkdir(parents=True)
+    path.touch()
+    set_constant(containerd_files, "DEFAULT_IMPORTS_DIR", path.parent)
+    yield path
+    set_constant(containerd_files, "DEFAULT_IMPORTS_DIR", usual_dir)
+
+
+@pytest.mark.parametrize(
+    ("version", "has_default_imports"),
+    [
+        ("1.7.36", False),
+        ("2.0.15", False),
+        ("2.2.10", False),
+        ("2.3.8", False),
+        ("v2.3.9", True),
+        ("2.3.10-k3s1", True),
+        ("2.4.3", False),
+        ("2.4.4", True),
+        ("2.5.0", True),
+        ("unknown", True),
+    ],
+)
+def test_only_newer_releases_have_default_imports(
+    tmp_path: Path, drop_in: Path, version: str, has_default_imports: bool
+) -> None:
+    main_file = tmp_path / "config.toml"
+    main_file.touch()
+
+    paths = [file.path for file in read_with_imports(main_file, parse_version(version))]
+
+    assert paths == ([main_file, drop_in] if has_default_imports else [main_file])
+
+
+@pytest.mark.usefixtures("drop_in")
+@pytest.mark.parametrize("imports", [[], ["other.toml"]])
+def test_any_imports_of_the_main_file_replace_the_default_ones(tmp_path: Path, imports: list[str]) -> None:
+    _write_config_file(tmp_path / "config.toml", imports=imports, sets=[])
+    (tmp_path / "other.toml").touch()  # it has no `imports`, which means none
+
+    names = [file.path.name for file in read_with_imports(tmp_path / "config.toml")]
+
+    assert names == ["config.toml", *imports]
+
+
+def test_the_default_imports_need_no_main_file(tmp_path: Path, drop_in: Path) -> None:
+    files = read_with_imports(tmp_path / "config.toml")
+
+    assert files[-1].path == drop_in
+
+
+@pytest.mark.parametrize(
+    ("main_text", "drop_in_text", "headers"),
+    [
+        pytest.param("version = 3", HEADER, None, id="unknown if only a default import sets them"),
+        pytest.param(None, HEADER, None, id="also without a main file"),
+        pytest.param(HEADER, HEADER.replace('"a"', '"b"'), None, id="unknown if it changes them"),
+        pytest.param(HEADER, "oom_score = 1", {"K": ["a"]}, id="known if it sets something else"),
+        pytest.param('imports = ["etc/conf.d/*.toml"]', HEADER, {"K": ["a"]}, id="known if it is named"),
+        pytest.param("imports = []", HEADER, {}, id="known if it is turned off"),
+    ],
+)
+def test_headers_that_depend_on_containerds_release_are_unknown(
+    tmp_path: Path, drop_in: Path, main_text: str | None, drop_in_text: str, headers: RegistryHeaders | None
+) -> None:
+    drop_in.write_text(drop_in_text)
+    if main_text is not None:
+        (tmp_path / "config.toml").write_text(main_text)
+
+    assert read_registry_headers(tmp_path / "config.toml") == headers
