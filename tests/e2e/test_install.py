@@ -30,7 +30,7 @@ def cluster() -> Iterator[Cluster]:
 def assert_nodes_run_the_long_term_release_of_containerd(cluster: Cluster) -> None:
     runtimes = cluster.kubectl("get", "nodes", "--output=jsonpath={..containerRuntimeVersion}").split()
 
-    # The kubelet says `containerd://2.3.8` for the lab's `containerd-2.3`.
+    # The kubelet says `containerd://2.3.9` for the lab's `containerd-2.3`.
     series = [runtime.replace("://", "-").rpartition(".")[0] for runtime in runtimes]
     assert series == [LTS] * len(NODES), runtimes
 
