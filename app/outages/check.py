@@ -291,20 +291,31 @@ class _HostTransfer:
 
     def check_digest(self, image: Key) -> CheckResult | None:
         """Return what the host says about a digest without a secret, or None if containerd can't make the transfer."""
-        result = self._ask_without_secret(image)
-        if result is not CheckResult.WORKS:
-            return result
+        error = self._ask_without_secret(image)
+        if error is None:
+            return None
 
+        result = read_result(error)
+        return self._confirm_success(image) if result is CheckResult.WORKS else result
+
+    def _confirm_success(self, image: Key) -> CheckResult:
+        """Return `WORKS` if the host's 200 counts, `ERRS` if it does not, and `UNKNOWN` if nothing has shown that."""
         # A website or a login page responds 200 to everything, and containerd takes that for the manifest. So we
         # believe a host only if it also refuses a digest that can't exist.
-        control = self._ask_without_secret(_random_name_like(image))
+        error = self._ask_without_secret(_random_name_like(image))
+
+        # As a pull-through cache, distribution 2.8 responds 500 to each unknown digest, and 404 only to an unknown tag.
+        # No image behind such a cache would be public if we did not ask for a tag too.
+        if error is not None and error.endswith(": 500 Internal Server Error"):
+            error = self._ask_without_secret(replace(image, reference=_random_tag()))
+
+        control = CheckResult.UNKNOWN if error is None else read_result(error)
         if control in (CheckResult.LACKS, CheckResult.DENIES):
             return CheckResult.WORKS
         return CheckResult.ERRS if control is CheckResult.WORKS else CheckResult.UNKNOWN
 
-    def _ask_without_secret(self, key: Key) -> CheckResult | None:
-        error = self.provoke_error(key.image_name, _PUBLIC_TIMEOUT_S, secret=None)
-        return None if error is None else read_result(error)
+    def _ask_without_secret(self, key: Key) -> str | None:
+        return self.provoke_error(key.image_name, _PUBLIC_TIMEOUT_S, secret=None)
 
     def provoke_error(self, image_name: str, timeout_s: float, secret: PullSecret | None) -> str | None:
         """Return the error with which a transfer of this name ends, or None if containerd can't make the transfer."""
@@ -329,13 +340,15 @@ def _hosts_to_try(routes: Routes) -> list[tuple[UpstreamHost, str]]:
 
 def _random_name_like(key: Key) -> Key:
     """Return a tag or a digest that does not exist, in the same repository."""
-    random_hex = secrets.token_hex(32)
-
     # A tag stays a tag, because containerd asks each host twice for a digest. If the registry drops packets, that would
     # outlast the time limit of a check.
     if isinstance(key.reference, Tag):
-        return replace(key, reference=Tag.parse(f"rykte-check-{random_hex[:16]}"))
-    return replace(key, reference=Digest("sha256", random_hex))
+        return replace(key, reference=_random_tag())
+    return replace(key, reference=Digest("sha256", secrets.token_hex(32)))
+
+
+def _random_tag() -> Tag:
+    return Tag.parse(f"rykte-check-{secrets.token_hex(8)}")
 
 
 def _read_report(key: Key, error: str, secret: PullSecret | None) -> CheckReport:

@@ -61,6 +61,11 @@ def _open_cache(case: Case) -> None:
     case.pull()
 
 
+def _cache_like_distribution_2_8(case: Case) -> None:
+    _open_cache(case)
+    case.cache.faults[f"/manifests/(?!{case.cache.digest_of(case.repository)})sha256:"] = 500
+
+
 def _cache_with_header(case: Case) -> None:
     case.repository = "private"
     case.cache_settings.append(f'header.Authorization = "{MEMBER}"')
@@ -96,6 +101,7 @@ def _tag_for_another_port(case: Case) -> None:
 
 SET_UPS = {
     "open cache": _open_cache,
+    "distribution": _cache_like_distribution_2_8,
     "header": _cache_with_header,
     "hides": _cache_that_hides_the_image,
     "lacks": _cache_that_lacks_the_image,
@@ -139,7 +145,10 @@ def test_a_registry_that_no_pull_has_reached_gets_no_check(cases: dict[str, Case
 
 
 @pytest.mark.containerd("containerd-2")
-@pytest.mark.parametrize(("label", "pods"), [("open cache", "everybody"), ("lacks", "everybody"), ("header", "pool")])
+@pytest.mark.parametrize(
+    ("label", "pods"),
+    [("open cache", "everybody"), ("distribution", "everybody"), ("lacks", "everybody"), ("header", "pool")],
+)
 def test_an_image_behind_an_ordinary_cache_gets_its_grant(cases: dict[str, Case], label: str, pods: str) -> None:
     case = cases[label]
 

@@ -37,7 +37,7 @@ from app.hosts.watch import read_change_time
 from app.names.withdrawals import Withdrawals
 from app.node.tracker import Tracker
 from app.oci.admission import Admission
-from app.oci.key import Digest, Key, parse_image_name
+from app.oci.key import Digest, Key, Tag, parse_image_name
 from app.outages.check import RegistryChecker
 from app.peers.errors import PeerError
 from app.peers.health import PeerHealth
@@ -96,9 +96,13 @@ class FakeRegistry:
     #: The images that exist. Any other digest gets `reply_for_unknown_digest`, and is not listed in `checks`.
     images: set[Key] = field(default_factory=set)
     reply_for_unknown_digest: Reply = Reply.HTTP_404
+    #: None means the same as for an unknown digest.
+    reply_for_tag: Reply | None = None
     checks: list[Check] = field(default_factory=list)
 
     def respond(self, check: Check) -> Reply:
+        if isinstance(check.image.reference, Tag) and self.reply_for_tag:
+            return self.reply_for_tag
         if check.image not in self.images:
             return self.reply_for_unknown_digest
 

@@ -187,6 +187,27 @@ def test_a_control_that_proves_nothing_causes_only_the_short_pause(
     assert holder.grants.own_grantees(KEY) == {EVERYBODY}
 
 
+@pytest.mark.parametrize(
+    ("for_digest", "for_tag", "grantees"),
+    [
+        pytest.param(Reply.HTTP_500, Reply.HTTP_404, {EVERYBODY}, id="distribution 2.8 as a cache"),
+        pytest.param(Reply.HTTP_500, Reply.DIGEST, set(), id="a website that has failed once"),
+        pytest.param(Reply.HTTP_502, Reply.HTTP_404, set(), id="another failure"),
+    ],
+)
+def test_only_after_a_500_the_refusal_of_an_unknown_tag_is_enough(
+    cluster: GrantingCluster, for_digest: Reply, for_tag: Reply, grantees: set[str]
+) -> None:
+    cluster.registry.reply = Reply.DIGEST
+    cluster.registry.reply_for_unknown_digest = for_digest
+    cluster.registry.reply_for_tag = for_tag
+    (holder,) = _add_holders(cluster, 1, IMAGE)
+
+    cluster.pass_time(SETTLED_S)
+
+    assert holder.grants.own_grantees(KEY) == grantees
+
+
 # -- no host hears of an image that its pull has not reached --
 
 

@@ -43,6 +43,7 @@ class Reply(Enum):
     HTTP_401 = f"{_FAILED}: unexpected status: 401 {SECRET.password}"
     HTTP_404 = f"{_FAILED}: x: not found"
     HTTP_429 = f"{_FAILED}: unexpected status: 429 {SECRET.password}"
+    HTTP_500 = f"{_FAILED}: unexpected status: 500 Internal Server Error"
     HTTP_502 = f"{_FAILED}: unexpected status: 502 {SECRET.password}"
     TOKEN_SERVICE_502 = f"{_FAILED}: failed to authorize: unexpected status: 502 {SECRET.password}"
     MALFORMED_HEADER = f"{_FAILED}: malformed MIME header line: {SECRET.password}"
