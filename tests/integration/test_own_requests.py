@@ -119,7 +119,7 @@ def shared_lab(release: Release) -> Iterator[Lab]:
 
 @pytest.fixture(scope="module")
 def cases(shared_lab: Lab) -> Iterator[dict[str, Case]]:
-    """All cases, after the install."""
+    """All cases, after the mirror has checked their images."""
     node = shared_lab.nodes["node"]
     shared_lab.start_containerds()
     with ExitStack() as stack:
@@ -132,16 +132,14 @@ def cases(shared_lab: Lab) -> Iterator[dict[str, Case]]:
 
         node.rykte.add_to_containerd("_default")
         shared_lab.start_mirrors()
+        for case in cases.values():
+            case.wait_for_check()
         yield cases
 
 
 @pytest.mark.parametrize("label", [label for label in SET_UPS if label != "lacks"])
 def test_a_registry_that_no_pull_has_reached_gets_no_check(cases: dict[str, Case], label: str) -> None:
-    case = cases[label]
-
-    case.wait_for_check()
-
-    assert case.registry.received == []
+    assert cases[label].registry.received == []
 
 
 @pytest.mark.containerd("containerd-2")
@@ -164,15 +162,24 @@ def test_a_website_makes_no_image_public(cases: dict[str, Case]) -> None:
     assert case.node.rykte.api(f"explain?image={case.name}")["outage"]["pods"] not in ("everybody", "pool")
 
 
-@pytest.mark.containerd("containerd-2")
-@pytest.mark.parametrize(("label", "result"), [("open cache", CheckResult.WORKS), ("hides", CheckResult.DENIES)])
-def test_the_check_for_a_slow_pull_stays_at_the_cache(cases: dict[str, Case], label: str, result: CheckResult) -> None:
-    case = cases[label]
-    containerd = case.node.containerd
-
+@pytest.fixture(scope="module")
+def results_in_order(shared_lab: Lab, cases: dict[str, Case]) -> dict[str, CheckResult]:
+    """The results of the check for a slow pull. Its connections stay open until the registries stop."""
+    containerd = shared_lab.nodes["node"].containerd
     with closing(ContainerdApi(containerd.socket, "k8s.io")) as api:
         checker = RegistryChecker(api, partial(find_routes, containerd.certs_dir, containerd.config))
-        report = checker.check_in_order(parse_image_name(case.name), timeout_s=10)
+        names = {label: parse_image_name(cases[label].name) for label in ("open cache", "hides", "lacks")}
+        return {label: checker.check_in_order(name, timeout_s=10).result for label, name in names.items()}
 
-    assert report.result is result
-    assert case.registry.received == []
+
+@pytest.mark.containerd("containerd-2")
+def test_the_check_for_a_slow_pull_passes_only_a_cache_that_lacks_the_image(
+    cases: dict[str, Case], results_in_order: dict[str, CheckResult]
+) -> None:
+    assert results_in_order == {
+        "open cache": CheckResult.WORKS,
+        "hides": CheckResult.DENIES,
+        "lacks": CheckResult.WORKS,
+    }
+    assert cases["open cache"].registry.received == []
+    assert cases["hides"].registry.received == []
