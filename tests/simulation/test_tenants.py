@@ -186,7 +186,8 @@ def test_each_refused_attempt_counts_once(run: Run) -> None:
 def test_a_rollout_checks_each_public_image_once(run: Run) -> None:
     outcome = run(rollouts_with_all_checks(nodes=20, owner=Secret.NONE, rollouts=2))
 
-    assert results_of_checks(outcome) == [True, True]
+    # After each image, the registry must refuse a digest that can't exist.
+    assert results_of_checks(outcome) == [True, False] * 2
 
 
 def test_all_rollouts_from_a_private_repository_cause_one_refused_check(run: Run) -> None:
