@@ -41,7 +41,7 @@ from app.content.store import ContentStore
 from app.content.values import StoreError
 from app.content.walk import to_manifest
 from app.names.policy import Policies
-from app.names.resolutions import RESOLUTION_TTL_S, ClusterResolutions, Resolution
+from app.names.resolutions import RESOLUTION_TTL_S, ClusterResolutions, ClusterResolution
 from app.oci.entry import Entry
 from app.oci.key import Key
 from app.outages.registries import Registries
@@ -81,11 +81,11 @@ class ManifestRule:
                 for resolution in resolutions:
                     resolution.open([child.digest for child in manifest.children])
 
-    def _resolutions_in_use(self, manifest: Key) -> list[Resolution]:
+    def _resolutions_in_use(self, manifest: Key) -> list[ClusterResolution]:
         """Return the resolutions that keep this manifest open."""
         return [resolution for resolution in self.resolutions.opening(manifest) if self._is_in_use(resolution)]
 
-    def _is_in_use(self, resolution: Resolution) -> bool:
+    def _is_in_use(self, resolution: ClusterResolution) -> bool:
         if self.clock() - resolution.at < RESOLUTION_TTL_S:
             return True
 

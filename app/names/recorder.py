@@ -16,7 +16,7 @@ from app.names.decision import TagAction, ends_grant
 from app.names.manifests import ManifestRule
 from app.names.policy import Policy
 from app.names.request import NameRequest, SecretSource
-from app.names.resolver import Declined, NameResolver, Reason, Resolved
+from app.names.resolver import DeclinedName, NameResolver, Reason, ResolvedName
 from app.names.withdrawals import Withdrawals
 from app.oci.entry import Entry
 from app.oci.key import DOCTOR_REGISTRY, Digest, Key
@@ -82,7 +82,7 @@ class NameRecorder:
         """Learn with which secret a manifest is downloaded, if that can earn a grant. Blocks for the login."""
         self.logins.record_download(download.key, self.resolver.request_of(download, client).ask_for_login)
 
-    def record_resolution(self, name: Key, resolved: Resolved) -> None:
+    def record_resolution(self, name: Key, resolved: ResolvedName) -> None:
         """Record that the client gets this image for the name."""
         image = resolved.image
         digest = image.digest
@@ -118,7 +118,7 @@ class NameRecorder:
             self.metrics.outage_tags.inc()
             log.warning("tag resolved by the cluster, since its registry gives no digest", key=str(name), **details)
 
-    def record_refusal(self, request: NameRequest, declined: Declined) -> None:
+    def record_refusal(self, request: NameRequest, declined: DeclinedName) -> None:
         """Record who has refused a declined request, the registry or the cluster. Call this after its last check."""
         name = request.query.key
         policy = self.resolver.policies.of(name)

@@ -27,7 +27,7 @@ _MAX_MANIFESTS = 256
 
 
 @dataclass(slots=True)
-class Resolution:
+class ClusterResolution:
     """The cluster has resolved a name to a digest, most recently at the time `at`."""
 
     name: Key
@@ -48,15 +48,15 @@ class ClusterResolutions:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         # An earlier pull of a name may have got another digest, and still wait for a download slot.
-        self._resolutions: LimitedDict[tuple[Key, Digest], Resolution] = LimitedDict(_MAX_RESOLUTIONS)
+        self._resolutions: LimitedDict[tuple[Key, Digest], ClusterResolution] = LimitedDict(_MAX_RESOLUTIONS)
 
     def record_resolution(self, name: Key, digest: Digest) -> None:
         """Record a resolution, which opens the manifest or index with this digest."""
-        resolution = self._resolutions.get((name, digest)) or Resolution(name, digest, self._clock(), {digest})
+        resolution = self._resolutions.get((name, digest)) or ClusterResolution(name, digest, self._clock(), {digest})
         resolution.at = self._clock()
         self._resolutions[name, digest] = resolution
 
-    def opening(self, manifest: Key) -> Iterator[Resolution]:
+    def opening(self, manifest: Key) -> Iterator[ClusterResolution]:
         """Yield the resolutions that have opened this manifest in its repository, however long ago."""
         for resolution in self._resolutions.values():
             is_open = manifest.reference in resolution.open_manifests
@@ -85,7 +85,7 @@ class ClusterResolutions:
         """Return whether the cluster has resolved any tag of this tag's repository to the digest since that time."""
         return any(each.digest == digest and _is_same_repository(each.name, tag) for each in self._of_tags_since(since))
 
-    def _of_tags_since(self, since: float) -> list[Resolution]:
+    def _of_tags_since(self, since: float) -> list[ClusterResolution]:
         return [
             each for each in self._resolutions.values() if each.at >= since and isinstance(each.name.reference, Tag)
         ]

@@ -43,7 +43,7 @@ type Reason = Literal[
 
 
 @dataclass(frozen=True, slots=True)
-class Resolved:
+class ResolvedName:
     """The cluster resolves the name to this image."""
 
     action: TagAction
@@ -53,14 +53,14 @@ class Resolved:
 
 
 @dataclass(frozen=True, slots=True)
-class Declined:
+class DeclinedName:
     """The client must ask its next host."""
 
     reason: Reason
     #: A clause for the log, and for the pod's events.
     text: str
     #: What the cluster would have given, if it has got that far.
-    would_be: Resolved | None = None
+    would_be: ResolvedName | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,12 +77,12 @@ class NameResolver:
         """Return the request of a real client, for `resolve`."""
         return NameRequest(query, client, self.policies, self.registries, self.images)
 
-    def resolve(self, request: NameRequest) -> Resolved | Declined:
+    def resolve(self, request: NameRequest) -> ResolvedName | DeclinedName:
         """Return who resolves the requested name. May wait for checks, for peers, and for the client's login."""
         name = request.query.key
         policy = self._policy_of_pull(name)
         if policy.is_excluded:
-            return Declined("excluded", self.policies.exclusion_reason(name))
+            return DeclinedName("excluded", self.policies.exclusion_reason(name))
 
         # The cluster steps in if the policy skips the registry, or if checks show that the registry can't decide.
         action = self._decide_who_resolves(request, policy)
@@ -92,23 +92,23 @@ class NameResolver:
         try:
             image = request.choose_image()
         except BuildUnknown as error:  # nodes do have the tag, so the usual advice to import the image would mislead
-            return Declined("unknown build", f"can't tell which of this tag's images is right: {error}")
+            return DeclinedName("unknown build", f"can't tell which of this tag's images is right: {error}")
         if image is None:
-            return Declined("no holder", "no node delivers it")
+            return DeclinedName("no holder", "no node delivers it")
 
         # Some builds add platforms to a tag later. If we served the peers' older index, this node's pull would fail
         # for ever, although the registry may have the right image by now.
         if policy.skips_registry and image.lacks_platform:
             advice = "; import it for this platform" if policy is Policy.AIR_GAP else ""
             text = f"the peers' image has no manifest for the platform {own_platform()}{advice}"
-            return Declined("other platform", text)
+            return DeclinedName("other platform", text)
 
         # The image is chosen first. An older one for which the pod has a grant would be the wrong image.
-        result: Resolved | Declined = Resolved(action, image)
+        result: ResolvedName | DeclinedName = ResolvedName(action, image)
         if policy.needs_grant:
-            result = self._require_grant(request, Resolved(action, image))
-        if isinstance(result, Resolved) and image.refusal is not None:
-            return Declined("old image", str(image.refusal), would_be=result)
+            result = self._require_grant(request, ResolvedName(action, image))
+        if isinstance(result, ResolvedName) and image.refusal is not None:
+            return DeclinedName("old image", str(image.refusal), would_be=result)
         return result
 
     def _policy_of_pull(self, name: Key) -> Policy:
@@ -138,12 +138,12 @@ class NameResolver:
         action = decide_on_arrival(facts)
         return request.check_registry(facts) if action is TagAction.CHECK else action
 
-    def _require_grant(self, request: NameRequest, resolved: Resolved) -> Resolved | Declined:
+    def _require_grant(self, request: NameRequest, resolved: ResolvedName) -> ResolvedName | DeclinedName:
         """Add the grantee by which the pod may have the image, or say which grants it lacks."""
         # Before its name is resolved, a pull has logged in only if the plain entry has sought its grant in vain. That
         # refusal is on record, and another search would lack the secret, and so name a wrong cause.
         if request.has_logged_in_before:
-            return Declined("refused before", "the pod has no grant for this image")
+            return DeclinedName("refused before", "the pod has no grant for this image")
 
         # Try the grants that need no secret first, so that we see a secret only if we must.
         image = replace(request.query.key, reference=resolved.image.digest)
@@ -153,23 +153,29 @@ class NameResolver:
             grantee = self.grants.find(image, (grantee_of(secret, image),))
 
         if grantee is None:
-            text = _describe_missing_grant(secret, is_pool_known=self.grants.pool is not None)
-            return Declined("no grant", text, would_be=resolved)
+            text = _describe_missing_grant(secret, self.grants.pool)
+            return DeclinedName("no grant", text, would_be=resolved)
         return replace(resolved, grantee=grantee)
 
 
-def _leave_to_registry(name: Key, action: TagAction) -> Declined:
+def _leave_to_registry(name: Key, action: TagAction) -> DeclinedName:
     if action is TagAction.DECLINE_FOR_OTHER_PROTOCOL:
         text = "the cluster does not resolve this tag while its mirrors have different protocol versions"
-        return Declined("other protocol", text)
+        return DeclinedName("other protocol", text)
     if isinstance(name.reference, Digest):
-        return Declined("registry", "the registry approves this pull")
-    return Declined("registry", "the registry resolves this tag")
+        return DeclinedName("registry", "the registry approves this pull")
+    return DeclinedName("registry", "the registry resolves this tag")
 
 
-def _describe_missing_grant(secret: PullSecret | None, *, is_pool_known: bool) -> str:
+def describe_pool(pool: str | None) -> str:
+    """Name the nodes whose grants count on a node with this `Grants.pool`."""
+    if pool is None:
+        return "this node (its pool is not known yet)"
+    return f"the node pool {pool}" if pool else "the nodes with this node's login"
+
+
+def _describe_missing_grant(secret: PullSecret | None, pool: str | None) -> str:
     """Say which grants were sought in vain. The text is for the pod's events and for `rykte pulls`."""
-    pool = "this node's pool" if is_pool_known else "this node (its pool is not known yet)"
     if secret is None:
         rest = "and the mirror may not ask for the pod's pull secret"
     elif secret.is_unreadable:
@@ -178,4 +184,4 @@ def _describe_missing_grant(secret: PullSecret | None, *, is_pool_known: bool) -
         rest = "and the pod has no pull secret"
     else:
         rest = "nor for the pod's pull secret"
-    return f"no node has confirmed a grant of this image for everybody or for {pool}, {rest}"
+    return f"no node has confirmed a grant of this image for everybody or for {describe_pool(pool)}, {rest}"

@@ -36,7 +36,7 @@ import structlog
 from gevent.pool import Group
 
 from app.content.store import ContentStore
-from app.content.values import NO_LOGIN, PullSecret, StoreError
+from app.content.values import STOP_AT_LOGIN, PullSecret, StoreError
 from app.hosts.check_file import CHECKS_DIRECTORY, CONTROL_REGISTRY, DEAD_END
 from app.hosts.routes import Routes, UpstreamHost
 from app.oci.key import Digest, Key, Tag, canonical_registry
@@ -115,7 +115,7 @@ class RegistryChecker:
         # Some hosts give a token to anybody, and then hide their private repositories behind a 404. But containerd
         # sends a secret only to a host that asks for a login, so a 404 before that question is the same for all pulls.
         transfer = self._prepare_transfer(host, routes)
-        error = None if transfer is None else transfer.provoke_error(key.image_name, _PUBLIC_TIMEOUT_S, NO_LOGIN)
+        error = None if transfer is None else transfer.provoke_error(key.image_name, _PUBLIC_TIMEOUT_S, STOP_AT_LOGIN)
         return error is None or read_result(error) is not CheckResult.LACKS
 
     def _check_host(

@@ -73,5 +73,5 @@ def test_an_outage_repeats_the_registrys_last_word_for_each_image(owners: Owners
         assert try_pull(owners.outsider, blocked).ok is is_containerd_1(release)
 
     (finding,) = [each for each in owners.holder.rykte.diagnose()["findings"] if each["name"] == "grant-withdrawn"]
-    assert "private-revoked" in finding["text"]
-    assert "private-mistake" not in finding["text"]
+    assert "private-revoked" in finding["what"]
+    assert "private-mistake" not in finding["what"]

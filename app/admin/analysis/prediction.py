@@ -6,11 +6,11 @@ It gives an imagined request to `NameResolver.resolve`, as a pull gives a real o
 from dataclasses import dataclass, replace
 
 from app.admin.documents import OutageAccess
-from app.grants.grantees import EVERYBODY, Grantee
+from app.grants.grantees import EVERYBODY, NODE, Grantee
 from app.names.decision import CheckFacts, TagAction, TagRequest, decide_after_check
 from app.names.policy import Policy
 from app.names.request import NameRequest
-from app.names.resolver import Declined, NameResolver, Resolved
+from app.names.resolver import DeclinedName, NameResolver, ResolvedName, describe_pool
 from app.oci.entry import Entry
 from app.oci.key import Digest, Key
 from app.outages.result import CheckReport, CheckResult
@@ -20,6 +20,7 @@ _EARN_GRANT = (
     "A pod can earn a grant by pulling the image from the working registry, onto a node that lacks it. To let every pod"
     " have it in an outage, list its repository in --shared-registry (chart: sharedRegistries)."
 )
+_NAME_POOL = "Tell Rykte which nodes have the same rights (chart: topology.poolLabels or topology.poolFromAPI)."
 
 
 @dataclass(eq=False, kw_only=True)
@@ -53,15 +54,17 @@ class PullPredictor:
     name: Key
     #: The image that the cluster would give for the name, or None if no node serves the name.
     image: ChosenImage | None
+    #: Whether the pull is on another node like this one, which has no images and no grants.
+    is_for_new_node: bool = False
 
-    def resolve(self, *, is_down: bool) -> Resolved | Declined:
+    def resolve(self, *, is_down: bool) -> ResolvedName | DeclinedName:
         """Follow a request through both entries, as if the registry gave it no digest."""
         result = self._resolve_at(Entry.PLAIN, is_down=is_down)
-        if isinstance(result, Declined) and result.reason == "registry":
+        if isinstance(result, DeclinedName) and result.reason == "registry":
             return self._resolve_at(Entry.LAST, is_down=is_down)
         return result
 
-    def _resolve_at(self, entry: Entry, *, is_down: bool) -> Resolved | Declined:
+    def _resolve_at(self, entry: Entry, *, is_down: bool) -> ResolvedName | DeclinedName:
         names = self.names
         query = Query(Kind.MANIFEST, self.name, begins_pull=True, entry=entry)
         return names.resolve(
@@ -72,7 +75,7 @@ class PullPredictor:
 
     # -- now --
 
-    def describe_resolver(self, result: Resolved | Declined, *, is_down: bool) -> str:
+    def describe_resolver(self, result: ResolvedName | DeclinedName, *, is_down: bool) -> str:
         """Say why the cluster or the registry would resolve the name. `result` is that of `resolve`."""
         registry = self.name.registry
         policy = self.names.policies.of(self.name)
@@ -84,7 +87,7 @@ class PullPredictor:
             }
             return reasons[resolved.action] + (", and the pod needs a grant" if policy.needs_grant else "")
 
-        assert isinstance(result, Declined)
+        assert isinstance(result, DeclinedName)
         if result.reason == "excluded" and self.image is not None:  # otherwise, the explanation has the reason already
             return result.text
         if result.reason == "other platform":
@@ -99,9 +102,9 @@ class PullPredictor:
 
     # -- in an outage --
 
-    def describe_outage(self, result: Resolved | Declined) -> OutageAccess:
+    def describe_outage(self, result: ResolvedName | DeclinedName) -> OutageAccess:
         """Say which pods could pull the image. `result` is that of `resolve` for a registry that is down."""
-        if isinstance(result, Declined) and result.would_be is None:
+        if isinstance(result, DeclinedName) and result.would_be is None:
             return OutageAccess("nobody", f"no pod could pull it, since {self._describe_obstacle(result)}")
 
         assert self.image is not None
@@ -113,7 +116,7 @@ class PullPredictor:
             option = "--immutable-tags" if policy.skips_registry else "--shared-registry"
             return OutageAccess("everybody", f"every pod could pull it, since {option} covers it")
 
-        grantee = result.grantee if isinstance(result, Resolved) else None
+        grantee = result.grantee if isinstance(result, ResolvedName) else None
         return self._describe_grants(replace(self.name, reference=self.image.digest), grantee)
 
     def _describe_grants(self, image: Key, grantee: Grantee | None) -> OutageAccess:
@@ -124,14 +127,20 @@ class PullPredictor:
         if grantee == EVERYBODY or (grantee and grants.find(image, [EVERYBODY])):
             return OutageAccess("everybody", "every pod could pull it, since it has a grant for everybody")
 
-        pool = f"the node pool {grants.pool}" if grants.pool else "this node's pool"
+        # Without a pool, a grant from the kubelet's record counts only on the node that has it.
+        is_local = grantee == NODE and NODE not in grants.shared_grantees(image)
+        if is_local and not grants.find_at_peers(image, [NODE]):
+            if not self.is_for_new_node:
+                text = "every pod of this node could pull it, but its grant counts on no other, since it has no pool"
+                return OutageAccess("pool", text, _NAME_POOL)
+            grantee = None
+
+        nodes = describe_pool(grants.pool)
         if grantee:
-            text = f"every pod of {pool} could pull it, and other pods need a grant for their own pool or pull secret"
+            text = f"every pod of {nodes} could pull it, and other pods need a grant for their own pool or pull secret"
             return OutageAccess("pool", text, _EARN_GRANT)
 
-        missing_grant = f"no node has confirmed a grant for everybody or for {pool}"
-        if grants.pool is None:
-            missing_grant = "no node has confirmed a grant for everybody, and this node's pool is not known yet"
+        missing_grant = f"no node has confirmed a grant for everybody or for {nodes}"
         if not self.names.policies.checks_with_secret:
             text = f"no pod could pull it, since --check-with-secret is off, and {missing_grant}"
             return OutageAccess("nobody", text, _EARN_GRANT)
@@ -144,7 +153,7 @@ class PullPredictor:
             known = "Without the secret, Rykte can't tell whether a peer has a grant for it."
         return OutageAccess("secret", text, f"{known} {_EARN_GRANT}")
 
-    def _describe_obstacle(self, declined: Declined) -> str:
+    def _describe_obstacle(self, declined: DeclinedName) -> str:
         """Say why the cluster resolves the name for no pod in an outage."""
         if declined.reason == "other protocol":
             return declined.text
@@ -157,7 +166,7 @@ class PullPredictor:
         return "digest" if isinstance(self.name.reference, Digest) else "tag"
 
 
-def as_resolved_for_some_pod(result: Resolved | Declined) -> Resolved | None:
+def as_resolved_for_some_pod(result: ResolvedName | DeclinedName) -> ResolvedName | None:
     """Return what a pod with a grant would get, or None if the cluster would decline every pod."""
-    resolved = result if isinstance(result, Resolved) else result.would_be
+    resolved = result if isinstance(result, ResolvedName) else result.would_be
     return resolved if resolved is not None and resolved.image.refusal is None else None

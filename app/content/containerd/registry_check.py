@@ -41,7 +41,7 @@ from app.content.containerd.connection import (
     Metadata,
 )
 from app.content.containerd.records import EXPIRY_LABEL
-from app.content.values import NO_LOGIN, NotFound, PullSecret
+from app.content.values import STOP_AT_LOGIN, NotFound, PullSecret
 
 PULL_IMAGE = "/runtime.v1.ImageService/PullImage"
 #: The names of the checks' leases begin with this.
@@ -160,7 +160,7 @@ def _send_secret(secret: PullSecret, requests: Iterable[Packed], responses: "Que
 
     try:
         for _ in requests:
-            if secret is NO_LOGIN:
+            if secret is STOP_AT_LOGIN:
                 responses.put(None)  # ends the stream, and with it the transfer
                 return
             responses.put(_pack("types.transfer.AuthResponse", login))

@@ -24,7 +24,7 @@ import gevent
 import msgspec
 
 from app.access.access import Access
-from app.content.values import NO_LOGIN, ContentInfo, PullSecret, StoreUnavailable
+from app.content.values import STOP_AT_LOGIN, ContentInfo, PullSecret, StoreUnavailable
 from app.grants.claims import Claims
 from app.grants.grants import Grants
 from app.grants.public_images import PublicImages
@@ -350,7 +350,7 @@ class _FakeTransfers:
     check_files: dict[str, str]
 
     def try_resolve(self, name: str, _timeout_s: float, secret: PullSecret | None, host_dir: str) -> str:
-        assert secret in (None, NO_LOGIN), "a check for a public image must have no secret"
+        assert secret in (None, STOP_AT_LOGIN), "a check for a public image must have no secret"
         if self.node.containerd_major < 2:
             self.node.impossible_checks += 1
             raise StoreUnavailable("UNIMPLEMENTED")
@@ -366,7 +366,7 @@ class _FakeTransfers:
         cluster = self.node.cluster
         (url,) = tomllib.loads(settings)["host"]
         host = urlsplit(url).netloc
-        if secret is NO_LOGIN and host in cluster.registry.hosts_with_login:
+        if secret is STOP_AT_LOGIN and host in cluster.registry.hosts_with_login:
             return Reply.BROKEN_CONNECTION.value  # containerd's error is the end of our stream
 
         check = Check(cluster.wall_clock(), parse_image_name(name), has_credential, host)

@@ -26,7 +26,7 @@ from app.admin.analysis.prediction import PullPredictor
 from app.content.values import Image, PullSecret
 from app.names.decision import TagAction
 from app.names.recorder import RESOLVER_BY_ACTION
-from app.names.resolver import Declined, Resolved
+from app.names.resolver import DeclinedName, ResolvedName
 from app.oci.entry import Entry
 from app.oci.key import Key, parse_image_name
 from app.source import (
@@ -121,7 +121,7 @@ class ResolvingNode:
         self.names = make_names(self.store, immutable=immutable, stale=stale, upstream=self.upstream, **rule_options)
         self.pulls = self.names.pulls
         self.grants = self.names.resolver.grants
-        self.last_decline: Declined | None = None
+        self.last_decline: DeclinedName | None = None
         self._lease_numbers = count()
         self._brief_leases: list[str] = []
         self._stored_record: Image | None = None
@@ -158,7 +158,7 @@ class ResolvingNode:
         resolver = self.names.resolver
         request = resolver.request_of(query, pod)
         result = resolver.resolve(request)
-        if isinstance(result, Declined):
+        if isinstance(result, DeclinedName):
             self.last_decline = result
             self.names.record_refusal(request, result)
             self.names.record_decline(query)
@@ -171,13 +171,13 @@ class ResolvingNode:
     def record_resolution(self, name: Key, action: TagAction, content: Content) -> None:
         """Tell the mirror that the cluster has resolved the name to this manifest or index of a peer."""
         image = ChosenImage(FoundContent("peer", content), self.clock.now, HOLDERS_CONFIRMATION_AGE_S)
-        self.names.record_resolution(name, Resolved(action, image))
+        self.names.record_resolution(name, ResolvedName(action, image))
 
     def is_predicted_to_resolve(self, name: Key = TAG) -> bool:
         """Return whether `rykte explain` would say that the cluster resolves the next pull, outside of an outage."""
         resolver = self.names.resolver
         image = resolver.images.choose(Query(Kind.MANIFEST, name))
-        return isinstance(PullPredictor(resolver, name, image).resolve(is_down=False), Resolved)
+        return isinstance(PullPredictor(resolver, name, image).resolve(is_down=False), ResolvedName)
 
     def begin_pull(self, tag: Key = TAG, *, keeps_running: bool = False) -> TagOutcome:
         """Create a lease, and send the pull's first request, which comes to the mirror before the registry."""

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from enum import Enum
 from pathlib import Path
 
-from app.content.values import NO_LOGIN, PullSecret, StoreUnavailable
+from app.content.values import STOP_AT_LOGIN, PullSecret, StoreUnavailable
 from app.hosts.check_file import CONTROL_REGISTRY, DEAD_END
 from app.hosts.lookup import hosts_file
 from app.hosts.registries import Registry
@@ -86,7 +86,7 @@ class FakeContainerd:
 
         if name == TAG.image_name:
             self.transfers.append((api, secret))
-            if secret is NO_LOGIN and api in self.hosts_with_login:
+            if secret is STOP_AT_LOGIN and api in self.hosts_with_login:
                 return Reply.BROKEN_CONNECTION.value  # containerd's error is the end of our stream
             return self.replies_for_tag[api].value
 
