@@ -13,6 +13,9 @@ manifest in containerd. There they survive a restart of the mirror, and are dele
 The time of a confirmation comes from the first of three places that has one: our memory, the store, or a guess from the
 manifest's download. The guess is for images that were pulled before the mirror was installed, or while it was away.
 
+Each time here is a real one, or None if the event has not happened. The mirror can also record that it has not, which
+rules out a guess. So whether there is a record is a separate question, `_has_record`.
+
 containerd does not say who has set a tag, so `pull_began_at` in `app/pulls/leases.py` infers it from labels and leases.
 One case still looks like a pull: `ctr images tag` moves a tag to an image that the node has once pulled, and a pull of
 that tag fails within the same interval between two polls of the leases. An ended lease can't be read any more.
@@ -29,9 +32,8 @@ from app.oci.key import Digest, Key, has_repository
 from app.oci.platform import own_platform
 from app.source import TagState
 
-#: In place of a time: the event has never happened, as far as anybody knows. Unlike a missing record, this is a result,
-#: which is saved and rules out a guess.
-NEVER = 0.0
+#: The value of a label which records that its event has never happened. Only `_to_label` and `time_of` know it.
+_LABEL_FOR_NEVER = 0.0
 #: A confirmation that lies at most this far in the future is still taken for a recent one.
 _MAX_CLOCK_ERROR_S = 60.0
 #: Maximum size of each table in memory. Older times are read from the store.
@@ -48,8 +50,8 @@ class Confirmations:
     store: ContentStore
     clock: Callable[[], float]  # wall clock in seconds
     air_gaps: AirGaps
-    #: With None, the store's time is being deleted.
-    _in_memory: LimitedDict[tuple[TagEvent, Key, Digest], float | None] = field(
+    #: The latest records. The store writes in the background, and only when it has the manifest.
+    _recent_records: LimitedDict[tuple[TagEvent, Key, Digest], float | None] = field(
         default_factory=lambda: LimitedDict(_MAX_KEPT), init=False
     )
     #: The set of manifests that pulls through this mirror have named. Their download is no basis for a guess.
@@ -59,11 +61,13 @@ class Confirmations:
 
     def age_s(self, tag: Key, image: Image) -> float | None:
         """Return how long ago the registry confirmed that the tag means this image. None if that is unknown."""
-        confirmed_at = max(self._confirmed_at(tag, image), self.imported_at(tag, image) or NEVER)
-        age_s = self.clock() - confirmed_at
+        times = [at for at in (self._confirmed_at(tag, image), self.imported_at(tag, image)) if at is not None]
+        if not times:
+            return None
 
         # After the clock was set back, a confirmation can lie in the future. With the age 0, it would win every outage.
-        if confirmed_at == NEVER or age_s < -_MAX_CLOCK_ERROR_S:
+        age_s = self.clock() - max(times)
+        if age_s < -_MAX_CLOCK_ERROR_S:
             return None
         return max(0.0, age_s)
 
@@ -86,45 +90,57 @@ class Confirmations:
             return image.updated_at
 
         digest = image.target.digest
-        saved_at = self.time_of(TagEvent.IMPORTED, tag, digest)
-        if saved_at is not None:
-            return saved_at or None
+        if self._has_record(TagEvent.IMPORTED, tag, digest):
+            return self.time_of(TagEvent.IMPORTED, tag, digest)
 
         # Each pull leaves a confirmation, so `ctr images tag` has set a name without one.
         confirmed_at = self._confirmed_at(tag, image)
-        if confirmed_at == NEVER:
+        if confirmed_at is None:
             return image.updated_at
 
         # This name was last pulled through an earlier version. A copy has then saved a time from before its download.
-        manifest = self.store.contents.get(digest)
-        stored_at = round(manifest.committed_at or NEVER, 3) if manifest else NEVER
-        is_saved = self._saved_time(TagEvent.CONFIRMED, tag, digest) is not None
-        return stored_at if is_saved and 0 <= confirmed_at - stored_at < _MAX_OLD_IMPORT_ERROR_S else None
+        stored_at = self._stored_at(digest)
+        if stored_at is None or self._read_label(TagEvent.CONFIRMED, tag, digest) is None:
+            return None
+        return stored_at if 0 <= confirmed_at - stored_at < _MAX_OLD_IMPORT_ERROR_S else None
 
     def time_of(self, event: TagEvent, tag: Key, digest: Digest) -> float | None:
-        """Return the time that was recorded for this event, which may be `NEVER`."""
-        return self._in_memory.get((event, tag, digest), self._saved_time(event, tag, digest))
+        """Return when the event has happened according to the records, or None if they show no such event."""
+        if (event, tag, digest) in self._recent_records:
+            return self._recent_records[event, tag, digest]
 
-    def _saved_time(self, event: TagEvent, tag: Key, digest: Digest) -> float | None:
+        label = self._read_label(event, tag, digest)
+        return None if label == _LABEL_FOR_NEVER else label
+
+    def _has_record(self, event: TagEvent, tag: Key, digest: Digest) -> bool:
+        """Return whether it is recorded when the event has happened, or that it never has."""
+        return (event, tag, digest) in self._recent_records or self._read_label(event, tag, digest) is not None
+
+    def _stored_at(self, digest: Digest) -> float | None:
+        """Return when containerd has stored the manifest, or None if that is unknown."""
         manifest = self.store.contents.get(digest)
-        return None if manifest is None else manifest.tag_times.get((event, tag.fingerprint))
+        return round(manifest.committed_at, 3) if manifest and manifest.committed_at else None
 
     # -- recording --
 
     def record_confirmation(self, tag: Key, digest: Digest, age_s: float | None) -> None:
         """Record that the registry confirmed the tag `age_s` ago, to this node or a peer. None means never."""
-        confirmed_at = NEVER if age_s is None else self.clock() - age_s
-        self._in_memory[TagEvent.CONFIRMED, tag, digest] = round(confirmed_at, 3)
+        confirmed_at = None if age_s is None else round(self.clock() - age_s, 3)
+        self._recent_records[TagEvent.CONFIRMED, tag, digest] = confirmed_at
         self.settle_guess(digest)  # before the label, which would rule out the guess for another tag
-        self._save_time(TagEvent.CONFIRMED, tag, digest)
+        self._update_label(TagEvent.CONFIRMED, tag, digest)
 
     def record_time(self, event: TagEvent, tag: Key, digest: Digest, at: float | None) -> None:
-        """Record when the event has happened, or with None delete its time."""
+        """Record when the event has happened, or with None that it has not."""
         at = None if at is None else round(at, 3)
-        has_changed = at != self.time_of(event, tag, digest)  # the store may still be writing the previous time
-        self._in_memory[event, tag, digest] = at
-        if has_changed or at != self._saved_time(event, tag, digest):
-            self.store.save_tag_time(event, tag, digest, at)
+        has_changed = at != self.time_of(event, tag, digest)
+        self._recent_records[event, tag, digest] = at
+
+        # The store may still be writing the previous time, so a label that looks right can be about to change.
+        if has_changed:
+            self._write_label(event, tag, digest)
+        else:
+            self._update_label(event, tag, digest)
 
     def settle_mark(self, tag: Key, digest: Digest) -> float | None:
         """Return the time of the image's mark, if it has one. One in the future is first moved to the present.
@@ -146,10 +162,10 @@ class Confirmations:
         # The guess applies only to the image's first tag, so we skip the others, of which there may be thousands.
         inventory = self.store.inventory
         first_tag = min(inventory.tags(digest), key=lambda tag: inventory.resolve(tag).created_at, default=None)
-        if first_tag is not None and (TagEvent.CONFIRMED, first_tag, digest) not in self._in_memory:
+        if first_tag is not None and (TagEvent.CONFIRMED, first_tag, digest) not in self._recent_records:
             image = inventory.resolve(first_tag)
             if self.air_gaps.has(first_tag.registry):  # a saved guess looks like an import of an earlier version
-                self.record_time(TagEvent.IMPORTED, first_tag, digest, self.imported_at(first_tag, image) or NEVER)
+                self.record_time(TagEvent.IMPORTED, first_tag, digest, self.imported_at(first_tag, image))
             self.record_time(TagEvent.CONFIRMED, first_tag, digest, self._confirmed_at(first_tag, image))
 
         self._pulled_manifests[digest] = None
@@ -160,45 +176,63 @@ class Confirmations:
         The store can't save them before it has the manifest, so call this when containerd has stored the image.
         """
         for event in TagEvent:
-            self._save_time(event, tag, digest)
+            self._update_label(event, tag, digest)
 
         # No confirmation is known for a manifest that came through the mirror, so save "never". After a restart, the
         # mirror would otherwise take the time of the manifest's download for a confirmation.
-        if self.time_of(TagEvent.CONFIRMED, tag, digest) is None and digest in self._pulled_manifests:
-            self.store.save_tag_time(TagEvent.CONFIRMED, tag, digest, NEVER)
+        if not self._has_record(TagEvent.CONFIRMED, tag, digest) and digest in self._pulled_manifests:
+            self._write_label(TagEvent.CONFIRMED, tag, digest)
 
-    def _save_time(self, event: TagEvent, tag: Key, digest: Digest) -> None:
-        at = self.time_of(event, tag, digest)
-        if at != self._saved_time(event, tag, digest):
-            self.store.save_tag_time(event, tag, digest, at)
+    # -- the labels, in which the store keeps the records --
+
+    def _read_label(self, event: TagEvent, tag: Key, digest: Digest) -> float | None:
+        """Return the label's value, or None if the manifest has no such label."""
+        manifest = self.store.contents.get(digest)
+        return None if manifest is None else manifest.tag_times.get((event, tag.fingerprint))
+
+    def _write_label(self, event: TagEvent, tag: Key, digest: Digest) -> None:
+        self.store.save_tag_time(event, tag, digest, _to_label(event, self.time_of(event, tag, digest)))
+
+    def _update_label(self, event: TagEvent, tag: Key, digest: Digest) -> None:
+        """Write the label if there is a record that it does not show."""
+        label = _to_label(event, self.time_of(event, tag, digest))
+        if self._has_record(event, tag, digest) and label != self._read_label(event, tag, digest):
+            self._write_label(event, tag, digest)
 
     # -- the guess --
 
-    def _confirmed_at(self, tag: Key, image: Image) -> float:
-        recorded_at = self.time_of(TagEvent.CONFIRMED, tag, image.target.digest)
-        if recorded_at is not None:
-            return recorded_at
-        return round(self._guess_confirmed_at(tag, image), 3)
+    def _confirmed_at(self, tag: Key, image: Image) -> float | None:
+        if self._has_record(TagEvent.CONFIRMED, tag, image.target.digest):
+            return self.time_of(TagEvent.CONFIRMED, tag, image.target.digest)
+        return self._guess_confirmed_at(tag, image)
 
-    def _guess_confirmed_at(self, tag: Key, image: Image) -> float:
-        """Return when the manifest was stored, if a pull of this tag has brought it unseen by a mirror, or `NEVER`."""
+    def _guess_confirmed_at(self, tag: Key, image: Image) -> float | None:
+        """Return when the manifest was stored, if a pull of this tag has brought it unseen by a mirror."""
         digest = image.target.digest
         manifest = self.store.contents.get(digest)
         if manifest is None:
-            return NEVER
+            return None
 
         # A mirror has seen a pull of this image, and would have recorded a confirmation of this tag.
         has_confirmation = any(event is TagEvent.CONFIRMED for event, _ in manifest.tag_times)
         if has_confirmation or digest in self._pulled_manifests:
-            return NEVER
+            return None
 
         # A pull labels the manifest with its repository. That alone proves no pull, because k3s and RKE2 give their
         # imports such a label too.
         if image.is_imported or not has_repository(manifest.sources, tag):
-            return NEVER
+            return None
 
         # A tag that somebody has added by hand is not the image's first name.
         is_first_name = all(
             image.created_at <= other.created_at for other in self.store.inventory.images_with_target(digest)
         )
-        return manifest.committed_at if is_first_name and manifest.committed_at else NEVER
+        return self._stored_at(digest) if is_first_name else None
+
+
+def _to_label(event: TagEvent, at: float | None) -> float | None:
+    """Return the value of the label that records this time, or None if the manifest shall have no such label."""
+    # Without a label, a restarted mirror would infer a confirmation or an import. It never infers a mark.
+    if at is None and event is not TagEvent.OUTDATED:
+        return _LABEL_FOR_NEVER
+    return at

@@ -24,7 +24,7 @@ from app.limited_dict import LimitedDict
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key
 from app.signals import Signal
-from app.tags.confirmations import NEVER, Confirmations
+from app.tags.confirmations import Confirmations
 
 #: Maximum number of pulls that are remembered between their resolution and their end.
 _MAX_RUNNING_COPIES = 1024
@@ -72,7 +72,7 @@ class Imports:
             imported_at = self.confirmations.imported_at(tag, image)
         else:
             self._running_copies[tag, digest] = None
-        self.confirmations.record_time(TagEvent.IMPORTED, tag, digest, imported_at or NEVER)
+        self.confirmations.record_time(TagEvent.IMPORTED, tag, digest, imported_at)
 
     def record_change(self, tag: Key) -> None:
         """Call this when containerd has created, changed or deleted the record of this tag."""
@@ -88,7 +88,8 @@ class Imports:
         self._running_copies.pop((tag, digest), None)
 
         self._advertise(tag, is_import=imported_at is not None)
-        if imported_at and round(imported_at, 3) != self.confirmations.time_of(TagEvent.IMPORTED, tag, digest):
+        recorded_at = self.confirmations.time_of(TagEvent.IMPORTED, tag, digest)
+        if imported_at is not None and round(imported_at, 3) != recorded_at:
             self.confirmations.record_time(TagEvent.IMPORTED, tag, digest, imported_at)
             self.found.send(tag)
 
