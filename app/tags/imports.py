@@ -49,7 +49,6 @@ class Imports:
         self._records: LimitedDict[Key, Image] = LimitedDict(MAX_IMAGE_NAMES)
         #: The set of tags to which a pull is about to give another digest.
         self._running_copies: LimitedDict[tuple[Key, Digest], None] = LimitedDict(_MAX_RUNNING_COPIES)
-        self._advertised: set[Key] = set()
         # Any request can be the one that finds an air gap, and must not wait for thousands of tags.
         self._review = BackgroundTask("imports", self._review_all_tags, retry_s=_REVIEW_RETRY_DELAY_S)
 
@@ -114,12 +113,10 @@ class Imports:
         return manifest is not None and (manifest.committed_at or 0) <= previous.updated_at
 
     def _advertise(self, tag: Key, *, is_import: bool) -> None:
-        is_wanted = is_import and self.admission.exclusion_reason(tag, is_manifest=True) is None
-        if is_wanted and tag not in self._advertised:
-            self._advertised.add(tag)
+        """Put the key of the tag's import into the filter, or take it out. The directory ignores a repetition."""
+        if is_import and self.admission.exclusion_reason(tag, is_manifest=True) is None:
             self.directory.announce(tag.import_fingerprint)
-        elif not is_wanted and tag in self._advertised:
-            self._advertised.remove(tag)
+        else:
             self.directory.withdraw(tag.import_fingerprint)
 
     def _image_of(self, tag: Key) -> Image | None:

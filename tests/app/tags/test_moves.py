@@ -134,7 +134,7 @@ class Node:
         self.keys.add(fingerprint)
 
     def withdraw(self, fingerprint: int) -> None:
-        self.keys.remove(fingerprint)
+        self.keys.discard(fingerprint)
 
     def candidates(self, _fingerprint: int) -> list[SimpleNamespace]:
         return [SimpleNamespace(name=peer.name) for peer in self._peers() if peer.store.inventory.images()]
