@@ -19,9 +19,8 @@ does not, because it fits into one packet, and so may arrive over a link that lo
 **Will a small request work**, such as a HEAD? `is_worth_contacting` says so. Here a head is evidence enough, so a peer
 whose bodies stall can be `UNRESPONSIVE` for downloads, and still be worth contacting.
 
-**Can we trust its bytes?** A peer that has broken off a body is *on probation*, so that its layers are hashed instead
-of just passed on. One whose bytes were part of a wrong blob is also *distrusted*: other holders go first, and its
-layers are verified before the client gets any byte. If the mirror has seen the wrong hash itself, the peer is
+**Can we trust its bytes?** A peer whose bytes were part of a wrong blob is *distrusted*: other holders go first, and
+its layers are verified before the client gets any byte. If the mirror has seen the wrong hash itself, the peer is
 *excluded* for that digest too.
 """
 
@@ -55,7 +54,7 @@ DELIVERY_BYTES = 16 * 1024
 #: A peer counts as delivering for this long after each delivery.
 _DELIVERING_TTL_S = 2.0
 
-#: How long a probation, a distrust or an exclusion lasts.
+#: How long a distrust or an exclusion lasts.
 _WRONG_BYTES_TTL_S = 600.0
 #: How long we use the load that a peer has reported.
 _LOAD_TTL_S = 5.0
@@ -159,7 +158,6 @@ class _PeerRecord:
     latency_s: float | None = None
     load: int = 0
     load_valid_until: float = 0.0
-    probation_until: float = 0.0
     distrusted_until: float = 0.0
     delivering_until: float = 0.0
     failures: _Failures = field(default_factory=_Failures)
@@ -247,9 +245,6 @@ class PeerHealth:
 
     def is_delivering(self, name: str) -> bool:
         return self._clock() < self._record_of(name).delivering_until
-
-    def is_on_probation(self, name: str) -> bool:
-        return self._clock() < self._record_of(name).probation_until
 
     def is_distrusted(self, name: str) -> bool:
         return self._clock() < self._record_of(name).distrusted_until
@@ -358,11 +353,6 @@ class PeerHealth:
         if not record.failures.is_empty:  # this saves a new object for nearly every read
             record.failures = _Failures()
 
-    def record_truncation(self, name: str) -> None:
-        """Record that a body has ended early. A peer does that, among other reasons, if it finds its file damaged."""
-        self.record_failure(name)
-        self._put_on_probation(name)
-
     def record_wrong_bytes(self, name: str, digest: Digest) -> None:
         """Record that the peer's bytes did not match this digest."""
         self.distrust(name)
@@ -370,11 +360,7 @@ class PeerHealth:
 
     def distrust(self, name: str) -> None:
         """Have the peer's bodies verified, but don't exclude it: another sender or our own disk may be at fault."""
-        self._put_on_probation(name)
         self._ensure_record(name).distrusted_until = self._clock() + _WRONG_BYTES_TTL_S
-
-    def _put_on_probation(self, name: str) -> None:
-        self._ensure_record(name).probation_until = self._clock() + _WRONG_BYTES_TTL_S
 
     # -- the table --
 

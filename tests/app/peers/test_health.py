@@ -152,21 +152,17 @@ def test_a_peer_is_not_contacted_after_two_failed_connections_until_it_responds(
 # -- wrong bytes --
 
 
-def test_wrong_bytes_or_a_truncated_body_put_a_peer_on_probation_for_ten_minutes(
-    health: PeerHealth, clock: FakeClock
-) -> None:
-    """The layers of such a peer are hashed instead of just passed on."""
+def test_only_wrong_bytes_make_a_peer_distrusted_and_for_ten_minutes(health: PeerHealth, clock: FakeClock) -> None:
     health.record_wrong_bytes("wrong", DIGEST)
-    health.record_truncation("truncated")
     health.record_failure("failed")
-    peers = ["wrong", "truncated", "failed", "good"]
+    peers = ["wrong", "failed", "good"]
     for name in peers:
         health.record_response(name, 0.001)
 
-    assert [name for name in peers if health.is_on_probation(name)] == ["wrong", "truncated"]
+    assert [name for name in peers if health.is_distrusted(name)] == ["wrong"]
 
     clock.now += 600
-    assert [name for name in peers if health.is_on_probation(name)] == []
+    assert [name for name in peers if health.is_distrusted(name)] == []
 
 
 def test_wrong_bytes_exclude_a_peer_for_that_digest_and_for_ten_minutes(health: PeerHealth, clock: FakeClock) -> None:
