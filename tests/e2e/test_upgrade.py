@@ -16,7 +16,7 @@ from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.helm import set_options
 from lab.kubernetes.registry import VENDOR_REGISTRY
 from lab.kubernetes.release import IMAGE, NAME, NAMESPACE, REPOSITORY, TAG, Release
-from lab.previous_release import export_previous_source
+from lab.previous_release import PREVIOUS_PROTOCOL_COMMIT, export_source
 from lab.waiting import wait_until_equal
 from tests.e2e.certs_dirs import CertsDirs, assert_uninstall_left_nothing
 from tests.e2e.cross_pulls import CrossPulls
@@ -39,7 +39,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 def install_previous_release(cluster: Cluster, rykte: Release, source: Path) -> None:
-    export_previous_source(source)
+    export_source(PREVIOUS_PROTOCOL_COMMIT, source)
     rykte.push_image(build_image(source, source=source), PREVIOUS_TAG)
     rykte.ensure_uninstalled()  # creates the namespace
     cluster.helm("install", NAME, str(source / "helm"), f"--namespace={NAMESPACE}", *set_options(PREVIOUS_VALUES))

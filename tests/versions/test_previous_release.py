@@ -1,11 +1,11 @@
-"""Today's mirror runs beside the mirror of Rykte's previous release, as it must during an upgrade or a rollback.
+"""Today's mirror runs beside the last release with the previous protocol, as it must during an upgrade or a rollback.
 
 A rolling update replaces the mirrors one by one. The two releases have different protocol versions, so they form two
 groups that share one gossip, but no images. No pull may suffer from that, and each release must be able to use what the
 other has left on a node.
 
 The previous mirror runs from its source in git's history, with today's dependencies. The lab's images are public, so
-they get a grant.
+they get a grant. `test_rc5.py` has the same for a release with today's protocol.
 """
 
 import re
@@ -25,13 +25,14 @@ from lab.nodes.holders import wait_until_served
 from lab.nodes.image import MEBIBYTE, Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.rykte import COMMAND, PYTHON, REGISTRY_PORT
+from lab.nodes.rykte import COMMAND, REGISTRY_PORT
 from lab.nodes.upstream import REGISTRY
-from lab.previous_release import export_previous_source
+from lab.previous_release import PREVIOUS_PROTOCOL_COMMIT, make_launcher
 from lab.waiting import wait_until, wait_until_equal
 from tests.integration.imports import import_image, make_image, try_pull_build
 from tests.integration.partial_downloads import wait_for_partial_download
 from tests.integration.pushes import push_image
+from tests.versions.labels import own_labels, wait_for_new_confirmation
 
 _CLOSED_PORT = 1
 
@@ -88,23 +89,13 @@ def _stop_mirrors(nodes: Sequence[Node]) -> None:
         node.rykte.stop()
 
 
-def _export_previous_source(folder: Path) -> tuple[str, ...]:
-    """Write the previous source into the folder, and return the launcher that runs it."""
-    export_previous_source(folder)
-    launcher = ("env", f"PYTHONPATH={folder}")
-    # `-P` keeps the current directory, which has today's code, off Python's path.
-    imported_file = run(*launcher, str(PYTHON), "-Pc", "import app; print(app.__file__)")
-    assert imported_file.startswith(str(folder)), "Python still imports today's code"
-    return launcher
-
-
 @pytest.fixture(scope="module")
 def cluster(release: Release, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """No mirror runs yet. In all tests, the key and the hosts.toml files are those of the previous release.
 
     The argument `release` is that of the containerds.
     """
-    launchers = {"previous": _export_previous_source(tmp_path_factory.mktemp("previous")), "today": ()}
+    launchers = {"previous": make_launcher(PREVIOUS_PROTOCOL_COMMIT, tmp_path_factory.mktemp("previous")), "today": ()}
     with Lab(release, ("n1", "n2", "n3", "n4")) as lab:
         cluster = Cluster(lab, launchers)
         lab.start_upstream()
@@ -248,11 +239,6 @@ def test_in_a_mixed_cluster_a_digest_starts_and_a_moved_tag_gives_no_old_image(c
 # -- what a release has left on the nodes --
 
 
-def own_labels(node: Node) -> set[str]:
-    """Return the labels that mirrors have put on containerd's content, with their values."""
-    return set(re.findall(r"[\w./]*rykte\.[^,\s]+", node.containerd.ctr("content", "list")))
-
-
 @in_both_directions
 def test_the_labels_of_one_release_decide_an_outage_of_the_other(cluster: Cluster, first: str, second: str) -> None:
     """The tag moves and returns. Only a label says that the older download is the image that was confirmed last."""
@@ -265,11 +251,7 @@ def test_the_labels_of_one_release_decide_an_outage_of_the_other(cluster: Cluste
         image = push_image(lab, repository, seed)
         labels_before = own_labels(node)
         node.pull(reference)
-        wait_until(
-            f"{node.name} has saved the confirmation of the tag",
-            lambda node=node, before=labels_before: own_labels(node) - before,
-            satisfies=lambda labels: any(label.startswith("rykte.confirmed.") for label in labels),
-        )
+        wait_for_new_confirmation(node, labels_before)
     labels = own_labels(holder)
 
     cluster.start(**{second: 3})
