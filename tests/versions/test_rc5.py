@@ -1,7 +1,7 @@
 """Today's mirrors share images with those of 0.1.0-rc.5, and each release can use what the other has left on a node.
 
 Both have the same protocol version, so a rolling update must cost neither the layers from peers nor the pulls in an
-outage.
+outage. The exception is rc.5's grant for everybody. It may be wrong, so today's mirrors ignore it, and check again.
 
 The owner's pod pulls on `holder`. Other pods then try on `node`, which is in the same pool, or on `outsider`, which is
 in another. rc.5 runs from its source in git's history, with today's dependencies.
@@ -22,7 +22,7 @@ from lab.previous_release import RC5_COMMIT, make_launcher
 from lab.waiting import wait_until
 from tests.integration.chart_nodes import chart_lab, finished_pulls, routes_file, try_pull
 from tests.integration.owners_cluster import POOLS, OwnersCluster, wait_until_open
-from tests.integration.scripted import ScriptedRegistry, at_once
+from tests.integration.scripted import GUEST, ScriptedRegistry, at_once
 from tests.versions.labels import own_labels, wait_for_new_confirmation
 
 RC5 = "rc.5"
@@ -201,3 +201,81 @@ def test_confirmations_and_a_secrets_grant_outlast_a_change_of_release(
     wait_until_served("private:main", holder=owners.outsider, at=owners.node, registry=registry.name)
 
     assert_outage_pulls(name, image, gets=(owners.node, LOGIN), lacks_grant=(owners.outsider, NO_SECRET))
+
+
+# -- rc.5's grant for everybody --
+
+
+def hold_public_image(owners: OwnersCluster, registry: ScriptedRegistry) -> tuple[str, Image]:
+    """Let the holder, which runs rc.5, pull a public image with a secret. Wait until it has a grant for everybody."""
+    name, image = registry.push("public")
+    owners.hold(name, image)
+    wait_until_open(name, to="everybody", at=owners.holder)
+    return name, image
+
+
+def make_private(registry: ScriptedRegistry) -> None:
+    registry.login_faults[GUEST] = 403
+
+
+def test_the_grant_for_everybody_of_a_peer_with_rc5_opens_nothing(cluster: Cluster, registry: ScriptedRegistry) -> None:
+    owners = cluster.restart(holder=RC5, others=TODAY)
+    name, _image = hold_public_image(owners, registry)
+    make_private(registry)
+
+    begin_outage(registry)
+
+    assert not try_pull(owners.outsider, name, NO_SECRET).ok
+    wait_for_lack_of_grant(owners.outsider, name)
+
+
+def test_after_the_upgrade_an_image_that_has_become_private_needs_its_secret(
+    cluster: Cluster, registry: ScriptedRegistry
+) -> None:
+    owners = cluster.restart(holder=RC5, others=RC5)
+    name, image = hold_public_image(owners, registry)
+    make_private(registry)
+    request_count = len(registry.received)
+
+    cluster.restart(holder=TODAY, others=TODAY)
+    wait_until(
+        "the holder has asked for the image without a secret",
+        lambda: [request.headers.get("HTTP_AUTHORIZATION") for request in registry.received[request_count:]],
+        satisfies=lambda authorizations: GUEST in authorizations,
+        timeout_s=30,
+    )
+    owners.wait_until_shared(name, image)
+    begin_outage(registry)
+
+    assert_outage_pulls(name, image, gets=(owners.node, LOGIN), lacks_grant=(owners.outsider, NO_SECRET))
+
+
+def test_after_the_upgrade_an_image_that_is_still_public_opens_again(
+    cluster: Cluster, registry: ScriptedRegistry
+) -> None:
+    owners = cluster.restart(holder=RC5, others=RC5)
+    name, image = hold_public_image(owners, registry)
+
+    cluster.restart(holder=TODAY, others=TODAY)
+    owners.wait_until_shared(name, image)
+    wait_until_open(name, to="everybody", at=owners.outsider)
+    begin_outage(registry)
+
+    assert try_pull(owners.outsider, name, NO_SECRET).image_id == image.config.digest
+
+
+def test_after_a_rollback_rc5_finds_its_grant_for_everybody(cluster: Cluster, registry: ScriptedRegistry) -> None:
+    """The outage begins before the rollback, so rc.5 can't earn the grant again."""
+    owners = cluster.restart(holder=RC5, others=RC5)
+    name, image = hold_public_image(owners, registry)
+    labels_of_rc5 = own_labels(owners.holder, image.digest)
+    assert any(label.endswith(".everybody=1") for label in labels_of_rc5)
+    cluster.restart(holder=TODAY, others=TODAY)
+    wait_until_open(name, to="everybody", at=owners.holder)
+    begin_outage(registry)
+
+    cluster.restart(holder=RC5, others=RC5)
+    owners.wait_until_shared(name, image)
+
+    assert labels_of_rc5 <= own_labels(owners.holder, image.digest)
+    assert try_pull(owners.outsider, name, NO_SECRET).image_id == image.config.digest
