@@ -32,6 +32,8 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+import gevent
+
 from app.background import BackgroundTask, in_turns
 from app.content.store import ContentStore
 from app.content.values import Image
@@ -68,6 +70,8 @@ _WITHDRAWN_LABEL = "withdrawn-"
 
 #: How often to look whether the kubelet's records, the pool, the routes or the cluster's keys have changed.
 _POLL_INTERVAL_S = 2.0
+#: How long the doctor waits for peers to confirm one grant.
+_DOCTOR_WAIT_S = 0.5
 #: Maximum number of images whose grants wait for the end of their pull.
 _MAX_AWAITED_IMAGES = 1024
 
@@ -236,15 +240,21 @@ class Grants:
         return closed
 
     def images_with_withdrawn_grant(self) -> list[Key]:
-        """Return the images for which a secret has lost its grant here, and no node seems to have earned it again."""
+        """Return the images whose secret has lost its grant here, and no node has earned it again. May wait for peers."""
         images = []
         for image in filter(self.is_advertised, self._own_images()):
             withdrawn = _withdrawn_grantees(self._labels_of(image))
             if not withdrawn or self.shared_grantees(image) & {EVERYBODY, NODE}:
                 continue
-            if not all(self.claims.is_in_some_filter([claim]) for claim, _ in self._claims_of(image, withdrawn)):
+            if not all(self._is_soon_confirmed(image, grantee) for grantee in withdrawn):
                 images.append(image)
         return images
+
+    def _is_soon_confirmed(self, image: Key, grantee: Grantee) -> bool:
+        # Among thousands of filters, some match by mistake. And a dead peer must not hold up the doctor's report.
+        with gevent.Timeout(_DOCTOR_WAIT_S, exception=False):
+            return self.find_at_peers(image, [grantee]) is not None
+        return False
 
     def _own_images(self) -> Iterator[Key]:
         inventory = self.store.inventory

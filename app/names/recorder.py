@@ -123,7 +123,7 @@ class NameRecorder:
         name = request.query.key
         policy = self.resolver.policies.of(name)
         if request.secret and not request.secret.is_empty and request.report and ends_grant(policy, request.report):
-            self.withdrawals.record_refusal(name, request.secret)
+            self.withdrawals.record_refusal(name, request.secret, request.report)
 
         message = _WARNING_BY_REASON.get(declined.reason)
         if message is not None:

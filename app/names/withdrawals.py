@@ -9,8 +9,9 @@ withdraws the grant, for as long as it has the image. A node that pulls the imag
 refusal by mistake heals if the pod's node lacks the image. If a holder has missed the broadcast, the pod's next attempt
 causes another.
 
-Three things are left alone on purpose:
+Four things are left alone on purpose:
 
+- An image of which only a tag is gone. A registry's clean-up deletes `:pr-7`, while `:v1` still names that image.
 - The secret's other images. A policy may block only this one, and one mistaken 401 would close a whole repository.
 - The grant for everybody. Docker Hub has refused public images during its own incidents.
 - The grants of nodes. A node whose credential provider fails pulls without a secret too.
@@ -36,6 +37,8 @@ from app.grants.grants import Grants
 from app.limited_dict import LimitedDict
 from app.names.images import ImageChooser
 from app.oci.key import Digest, Key
+from app.outages.health import SHORT_CHECK_TIMEOUT_S
+from app.outages.result import CheckReport, CheckResult
 from app.source import Client, Kind, Query
 from app.tags.news import draw_delay_s
 
@@ -70,6 +73,7 @@ class Withdrawals:
 
     images: ImageChooser
     grants: Grants
+    check: Callable[[Key, float, PullSecret], CheckReport]  # a `RegistryChecker`
     rng: Random
     wall_clock: Callable[[], float]
 
@@ -90,20 +94,19 @@ class Withdrawals:
 
     # -- on the node that sees the refusal --
 
-    def record_refusal(self, name: Key, secret: PullSecret) -> None:
+    def record_refusal(self, name: Key, secret: PullSecret, report: CheckReport) -> None:
         """Record that the registry has just refused this name to this secret, which must not be empty. Never blocks."""
         # A rollout with a wrong secret must not make each node ask the holders at each attempt.
-        grantee = grantee_of(secret, name)
-        if self.grants.may_have_grant_in(name, grantee) and not self._announcements.full():
-            self._announcements.spawn(self._run_announcement, name, grantee, self.wall_clock())
+        if self.grants.may_have_grant_in(name, grantee_of(secret, name)) and not self._announcements.full():
+            self._announcements.spawn(self._run_announcement, name, secret, report, self.wall_clock())
 
-    def _run_announcement(self, name: Key, grantee: SecretGrantee, refused_at: float) -> None:
+    def _run_announcement(self, name: Key, secret: PullSecret, report: CheckReport, refused_at: float) -> None:
         try:
-            self._announce(name, grantee, refused_at)
+            self._announce(name, secret, report, refused_at)
         except Exception:  # a greenlet has no caller that could handle the error
             log.exception("announcing a refused secret failed", key=str(name))
 
-    def _announce(self, name: Key, grantee: SecretGrantee, refused_at: float) -> None:
+    def _announce(self, name: Key, secret: PullSecret, report: CheckReport, refused_at: float) -> None:
         # A thousand nodes may be refused at once. Most of them wait long enough to find the grant withdrawn already.
         gevent.sleep(draw_delay_s(self._directory.cluster_size, self.rng))
 
@@ -112,7 +115,13 @@ class Withdrawals:
         if digest is None:
             return
         image = replace(name, reference=digest)
+        grantee = grantee_of(secret, image)
         if self.grants.find(image, [grantee]) is None:
+            return
+
+        # A tag's 404 may mean that it was deleted, or that the registry now hides the repository from this secret.
+        is_missing_tag = name != image and report.result is CheckResult.LACKS
+        if is_missing_tag and not self.check(image, SHORT_CHECK_TIMEOUT_S, secret).is_refusal:
             return
 
         # A holder that can't withdraw, such as an older mirror, must not make every refused node send a broadcast.

@@ -39,6 +39,8 @@ from app.node.tracker import Tracker
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key, Tag, parse_image_name
 from app.outages.check import RegistryChecker
+from app.outages.error_texts import read_result
+from app.outages.result import CheckReport
 from app.peers.errors import PeerError
 from app.peers.health import PeerHealth
 from app.source import Query
@@ -209,7 +211,7 @@ class GrantingNode:
         self.public_images = PublicImages(self.grants, checker, pulls, rng, self.cluster.wall_clock)
 
         images = SimpleNamespace(store=self.store, directory=self.filter, choose=self._choose_image)
-        self.withdrawals = Withdrawals(images, self.grants, rng, self.cluster.wall_clock)
+        self.withdrawals = Withdrawals(images, self.grants, self._check_with_secret, rng, self.cluster.wall_clock)
         self.grants.changed.connect(self.withdrawals.record_change)
         self.withdrawals.start()
 
@@ -229,6 +231,10 @@ class GrantingNode:
     def _choose_image(self, query: Query) -> object:
         digest = self.cluster.digests_by_tag.get(query.key)
         return digest and SimpleNamespace(digest=digest)
+
+    def _check_with_secret(self, image: Key, _timeout_s: float, _secret: PullSecret) -> CheckReport:
+        reply = self.cluster.registry.replies.get(image, self.cluster.registry.reply)
+        return CheckReport(read_result(reply.value))
 
     def stop_mirror(self) -> None:
         self.withdrawals.stop()

@@ -12,6 +12,7 @@ from app.grants.grantees import EVERYBODY, NODE, grantee_of
 from app.hosts.kubelet import KubeletGrant, hash_secret
 from app.names.withdrawals import TOPIC
 from app.oci.key import Key, parse_image_name
+from app.outages.result import CheckReport, CheckResult
 from lab.images import TestImage
 from tests.app.grants.granting_cluster import (
     GOSSIP_S,
@@ -23,11 +24,13 @@ from tests.app.grants.granting_cluster import (
     GrantingNode,
     key_of,
 )
+from tests.app.outages.fake_containerd import Reply
 
 KEY = key_of(IMAGE)
 TAG = parse_image_name(f"{REPOSITORY}:main")
 SECRET = PullSecret("id", "shop", "swordfish")
 OTHER_SECRET = replace(SECRET, password="marlin")
+DENIAL = CheckReport(CheckResult.DENIES)
 #: By then, a node has sent a refusal, and all others have withdrawn the grant.
 SPREAD_S = 3.0
 
@@ -38,9 +41,9 @@ def _pull(node: GrantingNode, image: TestImage = IMAGE, secret: PullSecret = SEC
     return node
 
 
-def _refuse(node: GrantingNode, name: Key = KEY, secret: PullSecret = SECRET) -> None:
+def _refuse(node: GrantingNode, name: Key = KEY, secret: PullSecret = SECRET, report: CheckReport = DENIAL) -> None:
     node.cluster.pass_time(0.1)
-    node.withdrawals.record_refusal(name, secret)
+    node.withdrawals.record_refusal(name, secret, report)
     node.cluster.pass_time(SPREAD_S)
 
 
@@ -62,6 +65,32 @@ def test_a_refusal_withdraws_the_grant_on_all_nodes(cluster: GrantingCluster, na
     _refuse(holders[0] if is_at_holder else other, name)
 
     assert [_has_grant(node) for node in cluster.nodes] == [False] * 4
+
+
+@pytest.mark.parametrize(
+    ("reply_for_digest", "keeps_grant"),
+    [(Reply.DIGEST, True), (Reply.NO_CONNECTION, True), (Reply.HTTP_404, False), (Reply.HTTP_401, False)],
+)
+def test_a_tags_404_counts_only_if_its_digest_is_refused_too(
+    cluster: GrantingCluster, reply_for_digest: Reply, keeps_grant: bool
+) -> None:
+    cluster.digests_by_tag[TAG] = IMAGE.digest
+    cluster.registry.replies[KEY] = reply_for_digest
+    holder = _pull(cluster.add_node())
+
+    _refuse(cluster.add_node(), TAG, report=CheckReport(CheckResult.LACKS))
+
+    assert _has_grant(holder) is keeps_grant
+
+
+def test_a_filter_that_matches_by_mistake_hides_no_withdrawn_grant(cluster: GrantingCluster) -> None:
+    holder = _pull(cluster.add_node())
+    other = cluster.add_node()
+    _refuse(other)
+
+    other.matches_everything = True
+
+    assert holder.grants.images_with_withdrawn_grant() == [KEY]
 
 
 def test_a_grant_from_the_kubelets_record_is_withdrawn_too(cluster: GrantingCluster) -> None:
@@ -248,7 +277,7 @@ def test_few_of_many_refused_nodes_send_a_broadcast(cluster: GrantingCluster, is
     nodes = [cluster.add_node() for _ in range(100)]
 
     for node in nodes:
-        node.withdrawals.record_refusal(KEY, SECRET)
+        node.withdrawals.record_refusal(KEY, SECRET, DENIAL)
     cluster.pass_time(SPREAD_S + GOSSIP_S)
 
     assert 1 <= len(cluster.broadcasts) <= 10
