@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from app.doctor.containerd_files import INVALID_VALUE_ERRORS, UnreadableConfig, read_with_imports
+from app.doctor.containerd_files import DEFAULT_IMPORTS_DIR, INVALID_VALUE_ERRORS, UnreadableConfig, read_with_imports
 from app.hosts.routes import Routes, hash_credential, login_host
 
 
@@ -22,7 +22,11 @@ def with_configured_logins(routes: Routes, config_file: Path) -> Routes:
     try:
         # Which file and which table wins depends on containerd's release. All of them count here, since a login that we
         # overlooked would open its images to the nodes that have none.
-        for file in read_with_imports(config_file):
+        files = read_with_imports(config_file)
+        if not all(_is_visible(pattern, config_file) for file in files for pattern in file.import_patterns):
+            return routes
+
+        for file in files:
             for plugin in file.plugins.values():
                 for host, login in _find_logins(_settings_of(plugin).get("registry", {})):
                     logins[host] = logins.get(host, frozenset()) | {login}
@@ -31,6 +35,20 @@ def with_configured_logins(routes: Routes, config_file: Path) -> Routes:
         if not isinstance(error.__cause__, FileNotFoundError):
             return routes
     return replace(routes, configured_logins=logins)
+
+
+def _is_visible(pattern: Path, config_file: Path) -> bool:
+    """Return whether we see what containerd imports by this pattern. A pod mounts only the main file's directory."""
+    # containerd does not start without a file that it names. The default imports are left out, or each distribution
+    # with another directory would count as unknown, although few of them have that one.
+    if "*" not in str(pattern):
+        return pattern.exists()
+    directory = pattern.parent
+    return (
+        directory.is_dir()
+        or directory.is_relative_to(config_file.absolute().parent)
+        or directory == DEFAULT_IMPORTS_DIR
+    )
 
 
 def _find_logins(registry_table: Mapping[str, Any]) -> Iterator[tuple[str, str]]:

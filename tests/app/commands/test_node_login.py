@@ -87,6 +87,7 @@ def test_nodes_have_the_same_login_only_with_the_same_secret(tmp_path: Path, fil
     "files",
     [
         pytest.param({}, id="no files"),
+        pytest.param({"config.toml": 'imports = ["conf.d/*.toml"]'}, id="no directory for the drop-ins"),
         pytest.param({"registries": "a.test"}, id="a learned registry"),
         pytest.param(_config('configs."b.test".auth'), id="the login of another registry"),
         pytest.param(_config('configs."a.test:5000".auth'), id="the login of another port"),
@@ -107,6 +108,8 @@ def test_docker_hub_has_the_login_of_the_host_that_containerd_asks(tmp_path: Pat
     [
         pytest.param({"config.toml": "[not TOML"}, id="an invalid configuration"),
         pytest.param({"config.toml": 'imports = ["more.toml"]', "more.toml": "["}, id="an invalid drop-in"),
+        pytest.param({"config.toml": 'imports = ["/not/mounted.toml"]'}, id="an import that the pod can't see"),
+        pytest.param({"config.toml": 'imports = ["/not/mounted/*.toml"]'}, id="drop-ins that the pod can't see"),
         pytest.param(_config("configs", '"a.test" = 5'), id="a login that is no table"),
         pytest.param({HOSTS: "[not TOML"}, id="an invalid hosts.toml"),
         pytest.param({HOSTS: 'client = "/not/mounted.pem"\n[host]'}, id="a certificate that the pod can't see"),
