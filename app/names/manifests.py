@@ -41,7 +41,7 @@ from app.content.store import ContentStore
 from app.content.values import StoreError
 from app.content.walk import to_manifest
 from app.names.policy import Policies
-from app.names.resolutions import RESOLUTION_TTL_S, ClusterResolutions, ClusterResolution
+from app.names.resolutions import RESOLUTION_TTL_S, ClusterResolution, ClusterResolutions
 from app.oci.entry import Entry
 from app.oci.key import Key
 from app.outages.registries import Registries

@@ -1,7 +1,7 @@
 """Keeps apart, in an air gap, the tags that the operator has set on this node and those that a pull has copied.
 
 A name that no pull has set is an *import*, be it from an archive or by `ctr images tag`. Imports decide what a tag
-means (`app/fetch/search/builds.py`), so a copy must never pass for one, and a pod's pull must not undo one.
+means (`app/names/builds.py`), so a copy must never pass for one, and a pod's pull must not undo one.
 
 containerd's record shows most imports, and `Confirmations.imported_at` reads that. This module adds what the record
 loses or can't show: a pull erases the sign of an import, and a tag that is set by hand to an image that the node has
