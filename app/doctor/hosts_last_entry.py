@@ -1,6 +1,6 @@
-"""Finds the hosts.toml files with which pulls by tag fail in a registry's outage, although peers have the image.
+"""Finds the hosts.toml files with which pulls fail in a registry's outage, although peers have the image.
 
-The mirror resolves a tag, which means turning it into a digest, only once it knows that the registry has failed. But it
+The mirror resolves an image's name, be it a tag or a digest, only once it knows that the registry has failed. But it
 is containerd that talks to the registry. So the file names the mirror a second time, behind the registry:
 
     [host."http://127.0.0.1:7950"]            the mirror, which serves content

@@ -13,7 +13,7 @@ entry can follow it. We therefore repeat the server as an ordinary host. For `a.
     http://127.0.0.1:7950/last/v2    the mirror's last entry
     https://a.test                   the server
 
-Some files can't have a last entry, such as a `_default` without `server`. Pulls by tag then fail in an outage.
+Some files can't have a last entry, such as a `_default` without `server`. Pulls then fail in an outage.
 
 A containerd that downloads layers in *chunks* must not get the copy. It takes all chunks from the host that has sent
 the first one, and repeats a request after a 503 only at its very last host. With the copy, one stray 503 would fail a
