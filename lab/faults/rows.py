@@ -17,6 +17,7 @@ The limits mention the *deadline*: a mirror leaves a pull to the registry when t
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from app.outages.health import MIN_OUTAGE_S
 from lab.faults import actions
 from lab.faults.actions import Action, bad_response
 from lab.faults.trial import LAYER_BYTES, MID_LAYER_OFFSET, PULL_TIMEOUT_S, Trial
@@ -30,6 +31,8 @@ _MANY_SMALL_LAYERS = (20_000,) * 12
 _MANY_LAYERS_LIMIT_S = 2.5
 #: Time limit for a pull if one holder stalls. The mirror waits for it once, for 1 s.
 _ONE_STALL_LIMIT_S = 6.0
+#: The same limit if the mirror must first make sure that the registry is down.
+_OUTAGE_AND_STALL_LIMIT_S = MIN_OUTAGE_S + _ONE_STALL_LIMIT_S
 #: Time limit for a small pull if all holders stall. The deadline promises twice the time without a mirror, plus 10 s.
 _DEADLINE_LIMIT_S = 12.0
 #: The same limit without a deadline. The mirror then waits for the holders once, for 20 s.
@@ -191,7 +194,7 @@ ROWS = (
     Row("only-holder-resting", actions.holder_has_just_failed, holders=1),
     # -- The registry is down, or has a hosts.toml of its own.
     Row("upstream-down", actions.registry_is_down),
-    Row("upstream-down-one-stalls", actions.registry_is_down_and_holder_stalls, limit_s=_ONE_STALL_LIMIT_S),
+    Row("upstream-down-one-stalls", actions.registry_is_down_and_holder_stalls, limit_s=_OUTAGE_AND_STALL_LIMIT_S),
     Row("registry-with-own-directory", actions.registry_has_own_directory),
     # -- Nobody has the image. The puller copies from a node that is still downloading it from the registry.
     _sharing_row("sharing", lambda _node, _pull: None, may_use_registry=False),

@@ -111,9 +111,9 @@ class Trial:
     # -- faults -----------------------------------------------------------------
 
     def stop_registry(self) -> None:
-        """Stop the registry, and pull by digest from now on.
+        """Stop the registry, and pull by digest from now on, so that no fault hits the comparison of the holders' tags.
 
-        The mirrors resolve a tag among themselves only when they are sure that the registry is down, which takes 10 s.
+        The pull first waits until the puller's mirror is sure that the registry is down, which takes 10 s.
         """
         self.lab.stop_upstream()
         self.reference = f"{self.repository}@{self.image.digest}"
@@ -186,7 +186,7 @@ class Trial:
         resume_signal = claim_file.with_suffix(".go")  # and then waits for this one
 
         pull = self.start_pull()
-        wait_until(f"a holder has sent {after_bytes} bytes", paused_signal.exists, timeout_s=20)
+        wait_until(f"a holder has sent {after_bytes} bytes", paused_signal.exists, timeout_s=30)
         interrupt(self._holder_that_claimed(claim_file))
         resume_signal.touch()
         return pull.outcome()

@@ -6,7 +6,7 @@ grant for this very image.
 The owner's pod pulls on the node `holder`, by default with the secret `LOGIN`. Then another pod tries on `node`, or on
 `outsider`, which is in another node pool. A repository with `private` in its name needs the token `MEMBER`.
 
-Each test has a registry of its own. Most pull by digest, because a tag needs 10 s to prove an outage.
+Each test has a registry of its own. When that fails, a node's first pull waits 10 s for the proof of the outage.
 """
 
 from collections.abc import Callable, Iterator
@@ -196,6 +196,17 @@ def test_a_pull_fails_if_the_registry_refuses_the_manifest_below_an_index(
     assert_refused(owners.node, name, image, LOGIN)
 
 
+def test_a_rate_limit_opens_no_digest(owners: OwnersCluster, registry: ScriptedRegistry) -> None:
+    """The owner's secret may be revoked by now, and Docker Hub responds 429 after failed logins."""
+    name, image = registry.push("private")
+    owners.hold(name, image)
+
+    registry.login_faults[""] = 429
+
+    for login in NO_SECRET, WRONG, TENANT, LOGIN:
+        assert_refused(owners.node, by_digest(name, image.digest), image, login)
+
+
 def test_a_tenant_gets_nothing_by_naming_another_host(owners: OwnersCluster, registry: ScriptedRegistry) -> None:
     """Neither the mirror's own address leads past the registry, nor a closed port, which looks like an outage."""
     name, image = registry.push("private")
@@ -283,11 +294,7 @@ def close_connections(registry: ScriptedRegistry) -> None:
     registry.login_faults[""] = CLOSE
 
 
-def limit_the_rate(registry: ScriptedRegistry) -> None:
-    registry.login_faults[""] = 429
-
-
-@pytest.mark.parametrize("fail", [fail_before_the_login, fail_behind_the_login, close_connections, limit_the_rate])
+@pytest.mark.parametrize("fail", [fail_before_the_login, fail_behind_the_login, close_connections])
 def test_in_an_outage_only_the_secret_that_has_pulled_the_digest_gets_it(
     owners: OwnersCluster, registry: ScriptedRegistry, fail: Callable[[ScriptedRegistry], None]
 ) -> None:

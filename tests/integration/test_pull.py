@@ -1,8 +1,7 @@
 """Pulls by real containerds through the mirrors of three nodes, with a real registry.
 
 To show that the holders deliver, a test stops the registry before its pull. The image then needs a grant, which the
-holder has earned by its own pull. Most such pulls are by digest: a holder's tag may be outdated, so the mirror uses it
-only after the registry has failed for 10 s.
+holder has earned by its own pull. The mirror resolves the name only after the registry has failed for 10 s.
 
 The tests share one lab, so each has an image of its own. `Image.of` takes a seed and the size of each layer in
 bytes. `lab.upstream` is the registry, and `node.rykte` a node's mirror.
@@ -166,7 +165,7 @@ def test_a_second_holder_finishes_a_layer_if_the_first_is_lost(lab: Lab, lose_ho
             "a holder has sent 8 MiB of the layer",
             sent_by_holder,
             satisfies=lambda sent: max(sent.values()) > 8 * MEBIBYTE,
-            timeout_s=20,
+            timeout_s=30,
         )
         # Lose the holder that has sent more, in the middle of the layer.
         spare, serving = sorted(holders, key=lambda holder: sent[holder.name])

@@ -70,8 +70,8 @@ def test_in_an_outage_headers_precede_a_slow_verification(simulator: Simulator) 
     in this attempt and in each later one.
     """
     holder, client = range(2)
-    # The holder needs 40 s for the layer, so this lasts until the end of the first attempt.
-    wrong_bytes = Fault(Mishap.MIRROR_CORRUPTS, at_s=CLIENTS_START_S + 5, for_s=36, host=holder)
+    # The layer begins after the 10 s that prove the outage, and takes 40 s. So this lasts until the first attempt ends.
+    wrong_bytes = Fault(Mishap.MIRROR_CORRUPTS, at_s=CLIENTS_START_S + 15, for_s=36, host=holder)
     client_with_deadline = Host()  # the deadline makes it check the registry, and so notice that it is down
     scenario = pull_from_holders(
         holders=[host_without_sharing(send_speed=1 * MB)],

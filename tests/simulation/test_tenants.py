@@ -130,11 +130,14 @@ def test_a_tenant_gets_no_layer_by_listing_it_in_its_own_manifest(run: Run, at_s
 
 @pytest.mark.parametrize("mishap", [Mishap.FREEZE, Mishap.NO_NETWORK], ids=lambda mishap: mishap.name)
 def test_a_pod_waits_for_the_only_holder_of_its_grant(run: Run, mishap: Mishap) -> None:
+    pod = Pull(host=CLIENT, image="shop", at_s=START_S + 12)
+    proves_outage = replace(pod, at_s=START_S, secret=Secret.WRONG, max_failures=1)
     scenario = Scenario(
         hosts=[Host()] * 2,
         images=[SHOP],
-        pulls=[Pull(host=HOLDER, image="shop"), Pull(host=CLIENT, image="shop", at_s=START_S)],
-        faults=[Fault(mishap, at_s=START_S - 0.1, for_s=1.5, host=HOLDER)],
+        pulls=[Pull(host=HOLDER, image="shop"), pod],
+        broken_pulls=[proves_outage],
+        faults=[Fault(mishap, at_s=pod.at_s - 0.1, for_s=1.5, host=HOLDER)],
         registry_faults=[SERVER_ERRORS],
         needs_login=True,
     )
@@ -173,6 +176,7 @@ def test_each_refused_attempt_counts_once(run: Run) -> None:
         registry_faults=[SERVER_ERRORS],
         needs_login=True,
         is_watched=True,
+        look_times_s=[START_S + 10],  # lets the run last until the third attempt is counted
     )
 
     outcome = run(scenario)

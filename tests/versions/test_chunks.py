@@ -64,7 +64,7 @@ def start_slow_pull(puller: Node, reference: str, *, holder: Node) -> Call:
         "the holder has sent 4 MiB",
         lambda: holder.namespace.sent_bytes() - sent_before,
         satisfies=lambda sent_bytes: sent_bytes > 4 * MEBIBYTE,
-        timeout_s=20,
+        timeout_s=30,  # the proof of an outage takes 10 s
     )
     return pull
 

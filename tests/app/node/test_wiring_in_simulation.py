@@ -307,7 +307,8 @@ def test_a_pull_stays_with_a_slow_peer_if_the_registry_is_blocked(simulate: Simu
     """The peer needs 20 s for the image. Normally n1 would *fall back* to the registry, which would fail the pull."""
     slow_sender = Host(link=MB / 2, receive_speed=125 * MB)
     pulls = [Pull(host=0, image="app"), Pull(host=1, image="app", at_s=3)]
-    faults = [Fault(Mishap.NO_REGISTRY, at_s=2, for_s=40, host=1)]
+    # The pull and the mirror's check each wait for 30 s, before the download begins.
+    faults = [Fault(Mishap.NO_REGISTRY, at_s=2, for_s=100, host=1)]
 
     outcome = simulate(Scenario([slow_sender, Host()], [Image("app", layers=[10 * MB])], pulls, faults))
 
