@@ -48,6 +48,7 @@ with real programs have:
   it, or a mirror misses the move. Half of the seeds have `--stale-tags`.
 - *Intruders* keep asking for another pod's image, with no secret, a wrong one or another tenant's, or list its layer in
   a manifest of their own. The registry then responds 503, 429 or 404, hangs, or drops packets.
+- Before that outage, a secret is revoked, sometimes by mistake, and pods keep using it.
 - In an air gap, operators import updates, rollbacks, old archives, and builds for a second platform. Importers go away,
   and kubelets delete builds. An import takes no time in the model, and each build has only one digest.
 
@@ -69,6 +70,10 @@ The judge takes these facts from the simulation's own record, and never from the
 3 s for a broadcast, and 25 s until a mirror knows what it has missed. A pod may get an image without access only if
 `--immutable-tags` or `--shared-registry` opens the name, or if its manifest lists layers that its host has already.
 
+A revoked secret must get nothing from a working registry, by tag or by digest. Once a mirror has seen it refused for an
+image, it must not get that image in an outage either, unless that mirror or a holder's was away then, or a download has
+earned the grant again. No other refusal may cost it a grant (`truth/revocations.py`).
+
 The judge allows one failed attempt for a holder that sends wrong bytes. Another can fail in two rare cases: if these
 bytes arrive through a parent that copies them, or if that holder is the last source left for the rest of a layer.
 
@@ -82,7 +87,7 @@ bytes arrive through a parent that copies them, or if that holder is the last so
 **When you change something:**
 
 - For a case of your own, write a `Scenario` in `tests/simulation/test_pulls.py`, `test_parallel_pulls.py`,
-  `test_old_images.py` or `test_air_gaps.py`, or a `Fleet` in `test_fleets.py`.
+  `test_old_images.py`, `test_revocations.py` or `test_air_gaps.py`, or a `Fleet` in `test_fleets.py`.
 - If the product begins to use another system call on sockets, or another call of containerd, add it to the model.
 - After a change of the judge, see that it still finds a regression. `--set` changes an option of all mirrors but keeps
   the limits, so each of these must fail: `--count 500 --set max_slowdown off`, `--count 500 --set herd false`, and

@@ -109,6 +109,7 @@ class _CalmEngine(ModelEngine):
         return len(addresses)
 
     def broadcast(self, topic: str, payload: bytes) -> None:
+        self.broadcast_counts[topic] += 1
         self._broadcasts.append((self, topic, payload))
 
     def set_tags(self, tags: Mapping[str, str]) -> None:

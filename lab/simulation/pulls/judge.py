@@ -6,7 +6,7 @@ other hosts if it can. The judge compares the outcome with the *baseline*: the s
 A *failure* must never happen, and fails the run at once:
 
 - A mirror has raised an error, or a pull has got a wrong image.
-- A pod has got an image that a working registry would refuse it.
+- A pod has got an image that a working registry would refuse it, or with a secret whose grant is withdrawn.
 - A pull has failed more often than in the baseline.
 - In an outage or an air gap, a pull has failed although a running host had the right image.
 

@@ -9,9 +9,11 @@ second it looks at which of them still run. So if a mirror is killed at 10 s, th
 count it as failed at about 16 s. `lab/simulation/gossip` tests the real protocol.
 """
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from random import Random
+from typing import ClassVar
 
 from gossip.membership import Member, MembershipListener, MemberState
 from gossip.swim.protocol import LocalNode
@@ -35,6 +37,9 @@ class ModelEngine:
     # A real engine reports here whose packets it rejects, and whom it reaches only by TCP. Neither happens here.
     refused: Mapping[str, int] = {}
     by_stream_only: frozenset[str] = frozenset()
+
+    #: The broadcasts of all engines, by topic.
+    broadcast_counts: ClassVar[Counter[str]] = Counter()
 
     #: Set by `start`.
     _listener: MembershipListener
@@ -76,6 +81,7 @@ class ModelEngine:
         return len(contacts)
 
     def broadcast(self, topic: str, payload: bytes) -> None:
+        self.broadcast_counts[topic] += 1
         self._spread(lambda peer: peer._listener.received(topic, payload))
 
     def set_tags(self, tags: Mapping[str, str]) -> None:

@@ -7,8 +7,9 @@ sends the bulk of each body from one shared buffer of zeros.
 import base64
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
+from http import HTTPStatus
 from socket import MSG_PEEK
 
 import gevent
@@ -42,7 +43,7 @@ def read_head(connection: socket) -> str:
 class Registry:
     """Serves the images of a scenario over HTTP. A tag exists only after `push`."""
 
-    def __init__(self, scenario: Scenario) -> None:
+    def __init__(self, scenario: Scenario, now_s: Callable[[], float]) -> None:
         #: Has a key for each fault of the moment, with the number of requests that have matched it.
         self._match_counts: dict[RegistryFault, int] = {}
         #: How many `BREAKS_BODIES` faults there have been. When this number rises, the running bodies end early.
@@ -60,6 +61,7 @@ class Registry:
         #: See `Outcome.registry_requests`.
         self.request_counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self._scenario = scenario
+        self._now_s = now_s
         self._first_byte_s = scenario.first_byte_s
         self.machine = Machine(ADDRESS[0], scenario.uplink, latency_s=0.005, connection_speed=scenario.connection_speed)
         Process("registry", self.machine).spawn(self._accept_connections)
@@ -127,7 +129,9 @@ class Registry:
             gevent.sleep(self._first_byte_s)
 
         secret = next((secret for secret in _KNOWN_SECRETS if login_header(secret) in request), Secret.NONE)
-        is_logged_in = self._scenario.may_pull(repository, secret)
+        now_s = self._now_s()
+        revocation = self._scenario.revocation_during(repository, secret, now_s, now_s)
+        is_logged_in = self._scenario.may_pull(repository, secret) and revocation is None
         stall = None
         for fault in self._count_request_for_faults(path, is_logged_in=is_logged_in):
             if fault.status == STALLS_BODY:
@@ -140,10 +144,10 @@ class Registry:
 
         if is_logged_in:
             self._send_content(client, request, stall)
-        elif secret is Secret.NONE:
-            _send_empty_response(client, "401 Unauthorized", header_lines="WWW-Authenticate: Basic\r\n")
+        elif revocation is not None:
+            _send_refusal(client, HTTPStatus(revocation.status))
         else:
-            _send_empty_response(client, "403 Forbidden")
+            _send_refusal(client, HTTPStatus.UNAUTHORIZED if secret is Secret.NONE else HTTPStatus.FORBIDDEN)
 
     def _send_content(self, client: socket, request: str, stall: RegistryFault | None) -> None:
         """Respond to a request that has passed the login. With `stall`, the body's tail waits until that has healed."""
@@ -191,6 +195,11 @@ class Registry:
 
 def _send_empty_response(client: socket, status: str, header_lines: str = "") -> None:
     client.sendall(f"HTTP/1.1 {status}\r\n{header_lines}Content-Length: 0\r\n\r\n".encode())
+
+
+def _send_refusal(client: socket, status: HTTPStatus) -> None:
+    challenge = "WWW-Authenticate: Basic\r\n" if status is HTTPStatus.UNAUTHORIZED else ""
+    _send_empty_response(client, f"{status.value} {status.phrase}", header_lines=challenge)
 
 
 def _send_head(client: socket, blob: Blob, request: str) -> int:

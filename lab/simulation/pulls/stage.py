@@ -35,7 +35,7 @@ class Stage:
         self.log = RunLog(self.outcome, folder, self.now_s)
         #: The loop's time at the scenario's time 0.
         self.began_at = LOOP.time + START_S
-        self.registry = Registry(scenario)
+        self.registry = Registry(scenario, self.now_s)
 
     def now_s(self) -> float:
         """Return the time of the scenario."""

@@ -35,6 +35,7 @@ from lab.simulation.pulls.scenario.inputs import (
     Pull,
     RegistryFault,
     Removal,
+    Revocation,
     Scenario,
     Secret,
 )
@@ -87,6 +88,7 @@ __all__ = [
     "PullResult",
     "RegistryFault",
     "Removal",
+    "Revocation",
     "Scenario",
     "Secret",
     "promised_s",

@@ -317,6 +317,21 @@ class RegistryFault:
 
 
 @dataclass(frozen=True)
+class Revocation:
+    """From `at_s` on, the registry refuses a secret in a private repository. One that ends was a mistake."""
+
+    secret: Secret
+    repository: str
+    at_s: float
+    for_s: float = inf
+    #: 401 for a deleted secret, and 403 for one that has lost its rights. Some registries hide the image with 404.
+    status: int = 401
+
+    def covers(self, repository: str, secret: Secret) -> bool:
+        return (repository, secret) == (self.repository, self.secret)
+
+
+@dataclass(frozen=True)
 class Scenario:
     """Everything that decides a run. Most scenarios need only the first four fields."""
 
@@ -353,6 +368,7 @@ class Scenario:
     rollout_at_s: float = 0.0
     #: The registry asks for Basic authentication, and refuses requests without the secret of the `Image.owner`.
     needs_login: bool = False
+    revocations: Sequence[Revocation] = ()
 
     # Conditions that only the seeds and a few tests need.
     #: An operator watches each mirror's list of pulls, and reads it again in the end; see `Outcome.listings`.
@@ -379,9 +395,14 @@ class Scenario:
         return image
 
     def may_pull(self, repository: str, secret: Secret) -> bool:
-        """Return whether a working registry lets this secret pull from this repository."""
+        """Return whether a working registry lets this secret pull from this repository, unless it is revoked."""
         owner = next((image.owner for image in self.images if image.repository == repository), Secret.RIGHT)
         return not self.needs_login or owner in (Secret.NONE, secret)
+
+    def revocation_during(self, repository: str, secret: Secret, from_s: float, to_s: float) -> Revocation | None:
+        """Return the revocation that keeps this secret from this repository for all of this time, if there is one."""
+        covering = (each for each in self.revocations if each.covers(repository, secret))
+        return next((each for each in covering if each.at_s <= from_s and to_s < each.at_s + each.for_s), None)
 
     def tagged(self, pull: Pull, from_s: float, to_s: float) -> list[Image]:
         """Return the images that the name of this pull means between these times, the oldest first."""
@@ -434,6 +455,8 @@ class Scenario:
         """A short text for each fault of a host or of the registry, and for whatever else can hinder a pull."""
         names = [f"{fault.mishap.name.lower()} {fault.for_s:g} s" for fault in self.faults]
         names += ["registry fault" for _ in self.registry_faults]
+        if self.revocations:
+            names.append("revoked secret")
         if self.removals:
             names.append("deleted images")
         if self.is_air_gap:

@@ -57,8 +57,9 @@ class Attempt:
     refused_s: float = inf
     resolved_s: float = inf
     is_resolved_by_mirror: bool = False
-    #: Whether the mirror has asked for its secret.
+    #: Whether the mirror has asked for its secret before the name was resolved, and before it had the manifests.
     has_mirror_login: bool = False
+    has_manifest_login: bool = False
     #: The longest time that one entry of the mirror has kept the request for its name, with all redirects.
     mirror_wait_s: float = 0.0
     ended_s: float = inf
@@ -80,6 +81,11 @@ class Attempt:
     @property
     def repository(self) -> str:
         return repository_of(self.name)
+
+    @property
+    def path(self) -> str:
+        """Its repository without the registry, as in `Image.repository`."""
+        return self.repository.partition("/")[2]
 
 
 def repository_of(name: str) -> str:
@@ -173,6 +179,8 @@ class Outcome:
     mirror_views: dict[Look, Any] = field(default_factory=dict)
     #: What hosts have sent to other zones.
     cross_zone_bytes: int = 0
+    #: The broadcasts of all mirrors, by topic.
+    broadcast_counts: Counter[str] = field(default_factory=Counter)
     #: By these, the mirrors have learned whether the registry is down, or whether an image is public.
     checks: list[Check] = field(default_factory=list)
     #: For each repository: the registry's requests, including checks, by kinds such as "HEAD manifests".

@@ -7,7 +7,7 @@ Each seed begins as a plain *rollout*, in which a few hosts pull the same images
 - *Moved tags*: tags move to new images, and then the registry fails. The new images may be gone by then.
 - *Air gaps*: there is no registry, and operators import several builds under one tag.
 - *Busy hosts*: one or two hosts pull many images at once.
-- *Tenants*: pods ask for each other's private images, before and in an outage.
+- *Tenants*: pods ask for each other's private images, before and in an outage, and a secret is revoked.
 
 Tests and bug reports name seeds, so a seed must keep its scenario. Therefore the order of the draws must not change,
 and a new feature draws from a generator of its own. `rng.choice([a, a, b])` gives `a` in two of three seeds. The
@@ -23,6 +23,7 @@ from lab.simulation.pulls.scenario.inputs import STALE_TAGS, Layout, RegistryFau
 from lab.simulation.pulls.scenario.random_air_gaps import draw_air_gap
 from lab.simulation.pulls.scenario.random_busy_hosts import with_busy_hosts
 from lab.simulation.pulls.scenario.random_moved_tags import with_lost_images, with_moved_tags, with_second_wave
+from lab.simulation.pulls.scenario.random_revocations import with_revocation
 from lab.simulation.pulls.scenario.random_rollouts import draw_rollout, with_crawling_holders
 from lab.simulation.pulls.scenario.random_tenants import draw_tenants, with_intruders
 
@@ -34,6 +35,9 @@ def scenario_of(seed: int) -> Scenario:
     rng = Random(f"intruders {seed}")
     if scenario.needs_login:
         scenario = with_intruders(scenario, rng, count=rng.choice([0, 2, 4]))
+
+    if story_of(seed) is Story.TENANTS:
+        scenario = with_revocation(scenario, Random(f"revocation {seed}"))
     return scenario
 
 

@@ -3,7 +3,8 @@
 The simulation keeps its own record of each attempt to pull an image (`Attempt`), and of each fault. These checks use
 only that record. They share no code with the mirrors, so a mistake in a mirror can't hide itself here.
 
-- `access.py`: has each pod got only what the registry would give it?
+- `access.py`: has each pod got only what the registry would give it? `revocations.py` has the rules for a
+  secret that has lost its rights.
 - `images.py`: has each pull got the right image for its tag?
 - `refusals.py`: has each pull worked for which a running host had the right image?
 - `listings.py`: is the list of pulls true that each mirror shows to an operator?

@@ -6,15 +6,20 @@ Each host runs a *mirror*, which can get any image from the hosts that have it. 
   The mirror must not even resolve the name, unless an option of the host opens it for every pod.
 - It names an image of its own, whose manifest lists another tenant's layers (`Image.has_foreign_layers`). The pull must
   fail, unless it runs on a host that has these layers. There, containerd gives them to any pull, with or without Rykte.
+- Its secret has had access, but is revoked (`revocations.py`).
 """
 
 from collections.abc import Iterator
+from itertools import islice
 
 from lab.simulation.pulls.scenario import STOPS_MIRROR, Attempt, Ending, Image, Outcome, PullResult, Secret
 from lab.simulation.pulls.truth.history import Copy
+from lab.simulation.pulls.truth.revocations import has_bypassed_registry, ignored_refusals, may_be_withdrawn
 
 #: With one of these options, a mirror resolves names for every pod. Scenarios let them cover all names or none.
 _OPENING_OPTIONS = "immutable_tags", "shared_registry"
+#: A mirror has stored a pull's grant this long after the pull.
+_GRANT_DELAY_S = 1.0
 
 
 def leaked_images(outcome: Outcome) -> Iterator[str]:
@@ -26,6 +31,15 @@ def leaked_images(outcome: Outcome) -> Iterator[str]:
                 yield f"leak: {pod} gets {attempt.name} at {attempt.resolved_s:.2f} s"
             if _has_got_foreign_layers(outcome, result, attempt):
                 yield f"leak: {pod} gets the foreign layers of {attempt.name} at {attempt.ended_s:.2f} s"
+            for objection in _objections_to_secret(outcome, result.pull.host, attempt):
+                yield f"leak: {pod} gets {attempt.name} at {attempt.resolved_s:.2f} s, but {objection}"
+
+
+def _objections_to_secret(outcome: Outcome, host: int, attempt: Attempt) -> Iterator[str]:
+    if attempt.has_digest and has_bypassed_registry(outcome, host, attempt):
+        yield "the secret is revoked, and the registry is not down"
+    if not _is_opened(outcome, host):
+        yield from islice(ignored_refusals(outcome, attempt), 1)
 
 
 def _has_got_private_name(outcome: Outcome, result: PullResult, attempt: Attempt) -> bool:
@@ -39,7 +53,8 @@ def must_be_granted(outcome: Outcome, result: PullResult, attempt: Attempt, copy
 
     That takes a *grant*, which the holder earns from the login of a pull. containerd logs in only if the mirror runs,
     and if it has to download the manifest: not if the host has the same image from another repository. A public image
-    also earns one by a check, but not with containerd 1.x, or if the registry fails before that check.
+    also earns one by a check, but not with containerd 1.x, or if the registry fails before that check. Only a
+    refusal of this very secret and image may withdraw a grant.
     """
     scenario = outcome.scenario
     is_public = scenario.may_pull(scenario.image_of(result.pull).repository, Secret.NONE)
@@ -48,11 +63,29 @@ def must_be_granted(outcome: Outcome, result: PullResult, attempt: Attempt, copy
         return True
 
     return any(
-        earlier.has_mirror_login and earlier.ending is Ending.DONE and not earlier.is_resolved_by_mirror
+        _must_earn_grant(outcome, copy.host, earlier)
+        and not may_be_withdrawn(outcome, earlier, until_s=attempt.ended_s)
         for earlier in outcome.attempts_of(copy.host)
         if (earlier.name, earlier.image, earlier.secret) == (attempt.name, copy.image, attempt.secret)
         and earlier.ended_s < attempt.began_s
     )
+
+
+def _must_earn_grant(outcome: Outcome, host: int, attempt: Attempt) -> bool:
+    """Return whether the mirror has seen this pull from its login to its end, and can't confuse it with another."""
+    if not attempt.has_manifest_login or attempt.ending is not Ending.DONE or attempt.is_resolved_by_mirror:
+        return False
+
+    stops = outcome.faults_of(host, mishaps=STOPS_MIRROR)
+    is_interrupted = any(
+        stop.from_s <= attempt.ended_s + _GRANT_DELAY_S and attempt.began_s <= stop.to_s for stop in stops
+    )
+    has_company = any(
+        other is not attempt and other.began_s <= attempt.ended_s and attempt.began_s <= other.ended_s
+        for other in outcome.attempts_of(host)
+        if other.repository == attempt.repository
+    )
+    return not is_interrupted and not has_company
 
 
 def _may_check_too_late(outcome: Outcome, copy: Copy) -> bool:

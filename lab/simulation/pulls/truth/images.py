@@ -25,7 +25,7 @@ So there are three questions about a tag that a mirror has resolved, and this fi
 2. Was a stale image allowed?
 3. If so, has the latest confirmation won?
 
-An air gap has rules of its own, which are in `air_gaps.py`.
+The first question also applies to a pull by digest. An air gap has rules of its own, which are in `air_gaps.py`.
 
 All times are seconds on the scenario's clock. The time of an event that has never happened is `inf`.
 """
@@ -73,13 +73,14 @@ def _problems_with_image(outcome: Outcome, pull: Pull, attempt: Attempt) -> Iter
     host = pull.host
     problem = f"wrong image: n{host} gets {attempt.image} in the pull of {attempt.name} at {attempt.began_s:.2f} s"
     is_tag_from_mirror = pull.by_tag and attempt.is_resolved_by_mirror
+    is_air_gap = outcome.scenario.is_air_gap
 
-    if is_tag_from_mirror and outcome.scenario.is_air_gap:
+    if is_tag_from_mirror and is_air_gap:
         for objection in objections_to_build(outcome, host, attempt):
             yield f"{problem}, but {objection}"
         return
 
-    if is_tag_from_mirror and not _may_mirror_respond(outcome, host, attempt):
+    if attempt.is_resolved_by_mirror and not is_air_gap and not _may_mirror_respond(outcome, host, attempt):
         yield f"{problem} from the cluster, although this request has not failed at the registry"
 
     if is_tag_from_mirror and _may_be_stale(outcome, host, attempt):
@@ -132,12 +133,12 @@ def _may_be_stale(outcome: Outcome, host: int, attempt: Attempt) -> bool:
     options = outcome.scenario.hosts[host].options
     if "immutable_tags" in options:
         return True
-    if "stale_tags" in options and _is_repeated_failure(outcome, host, attempt):
+    if "stale_tags" in options and is_repeated_failure(outcome, host, attempt):
         return True
-    return _is_during_outage(outcome, host, attempt)
+    return is_during_outage(outcome, host, attempt)
 
 
-def _is_repeated_failure(outcome: Outcome, host: int, attempt: Attempt) -> bool:
+def is_repeated_failure(outcome: Outcome, host: int, attempt: Attempt) -> bool:
     """Return whether the registry has failed this attempt and an earlier one, with no success between the two."""
     others = [other for other in outcome.attempts_of(host) if other.name == attempt.name and other is not attempt]
     resolved_earlier = [other for other in others if other.resolved_s < attempt.resolved_s]
@@ -151,7 +152,7 @@ def _is_repeated_failure(outcome: Outcome, host: int, attempt: Attempt) -> bool:
     return has_failed_before and has_failed_now
 
 
-def _is_during_outage(outcome: Outcome, host: int, attempt: Attempt) -> bool:
+def is_during_outage(outcome: Outcome, host: int, attempt: Attempt) -> bool:
     """Return whether the registry was down for this host while the attempt was resolving its name."""
     outages = [(fault.from_s, fault.to_s) for fault in outcome.faults_of(host, mishaps=_CUTS_OFF_REGISTRY)]
     for fault in outcome.scenario.registry_faults:
@@ -166,17 +167,17 @@ def _is_during_outage(outcome: Outcome, host: int, attempt: Attempt) -> bool:
 
 
 def is_outage_for(attempt: Attempt, fault: RegistryFault, scenario: Scenario) -> bool:
-    """Return whether this fault gives each request for the attempt's tag a 5xx, or no response."""
-    _registry, _, repository_and_tag = attempt.name.partition("/")
-    repository, _, tag = repository_and_tag.partition(":")
-
-    # With a wrong secret, a request ends at the login, and never reaches such a fault.
-    if fault.is_behind_login and not scenario.may_pull(repository, attempt.secret):
+    """Return whether this fault gives each request for the attempt's name a 5xx, or no response."""
+    # With a wrong or a revoked secret, a request ends at the login, and never reaches such a fault.
+    until_s = min(attempt.resolved_s, attempt.ended_s)
+    is_revoked = scenario.revocation_during(attempt.path, attempt.secret, attempt.began_s, until_s) is not None
+    if fault.is_behind_login and (is_revoked or not scenario.may_pull(attempt.path, attempt.secret)):
         return False
 
-    matches_tag = re.search(fault.path, f"/v2/{repository}/manifests/{tag}") is not None
+    tag_or_digest = attempt.name.removeprefix(attempt.repository)[1:]
+    matches_name = re.search(fault.path, f"/v2/{attempt.path}/manifests/{tag_or_digest}") is not None
     hits_each_request = fault.every == 1
-    return matches_tag and hits_each_request and (fault.hangs or fault.status >= 500)
+    return matches_name and hits_each_request and (fault.hangs or fault.status >= 500)
 
 
 # -- 3. Has the latest confirmation won? --

@@ -1,4 +1,4 @@
-"""Checks that the cluster has refused no tag for which it had the right image. `history.py` explains the terms.
+"""Checks that the cluster has refused no name for which it had the right image. `history.py` explains the terms.
 
 An error is right if a tag's latest image is gone. But a mirror that refused all tags would never give an old image
 either, and in an outage or an air gap, the run without mirrors can't expose it: all pulls fail there. So an attempt
@@ -24,7 +24,7 @@ def needless_refusals(outcome: Outcome) -> Iterator[str]:
     for result in outcome.pulls:
         host = result.pull.host
         for attempt in result.attempts:
-            is_refused = result.pull.by_tag and attempt.ending is Ending.FAILED and not attempt.is_rejected
+            is_refused = attempt.ending is Ending.FAILED and not attempt.is_rejected
             if not is_refused or not _must_cluster_resolve(outcome, host, attempt) or _is_disturbed(outcome, attempt):
                 continue
 
