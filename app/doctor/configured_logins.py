@@ -39,16 +39,14 @@ def with_configured_logins(routes: Routes, config_file: Path) -> Routes:
 
 def _is_visible(pattern: Path, config_file: Path) -> bool:
     """Return whether we see what containerd imports by this pattern. A pod mounts only the main file's directory."""
-    # containerd does not start without a file that it names. The default imports are left out, or each distribution
-    # with another directory would count as unknown, although few of them have that one.
+    # containerd does not start without a file that it names.
     if "*" not in str(pattern):
         return pattern.exists()
+
+    # Without the exception, each distribution that keeps its configuration elsewhere would have an unknown login.
     directory = pattern.parent
-    return (
-        directory.is_dir()
-        or directory.is_relative_to(config_file.absolute().parent)
-        or directory == DEFAULT_IMPORTS_DIR
-    )
+    is_mounted = directory.is_dir() or directory.is_relative_to(config_file.absolute().parent)
+    return is_mounted or directory == DEFAULT_IMPORTS_DIR
 
 
 def _find_logins(registry_table: Mapping[str, Any]) -> Iterator[tuple[str, str]]:

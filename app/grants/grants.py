@@ -240,7 +240,7 @@ class Grants:
         return closed
 
     def images_with_withdrawn_grant(self) -> list[Key]:
-        """Return the images whose secret has lost its grant here, and no node has earned it again. May wait for peers."""
+        """Return the images whose secret has lost its grant here, and no node has earned it again. May block."""
         images = []
         for image in filter(self.is_advertised, self._own_images()):
             withdrawn = _withdrawn_grantees(self._labels_of(image))
