@@ -1,14 +1,22 @@
 #!/bin/sh
 # Lets a blank node pull its first images from the mirrors of other nodes, also while all registries are down. Run it as
-# root, before the kubelet starts. These pulls and the token cross the network in the clear, so read
+# root, before the kubelet starts. Read
 # docs/how-to/autoscaled-clusters.md first.
 #
 # TOKEN         the output of `rykte token`
+# CA            the output of `rykte token --ca`
 # REGISTRIES    the registries of the node's first images, separated by spaces
 # MIRRORS       the URLs of mirrors whose addresses don't change, separated by spaces
 # CERTS_DIR     containerd's `config_path`, if it is not the usual directory
 set -eu
-: "${TOKEN:?is empty}" "${REGISTRIES:?is empty}" "${MIRRORS:?is empty}" "${CERTS_DIR:=/etc/containerd/certs.d}"
+: "${TOKEN:?is empty}" "${CA:?is empty}" "${REGISTRIES:?is empty}" "${MIRRORS:?is empty}" "${CERTS_DIR:=/etc/containerd/certs.d}"
+
+# containerd fails all pulls if it can't read this file. So we rebuild the lines, check them, and only then name the file.
+ca_file=$CERTS_DIR/rykte-ca-boot.pem
+mkdir -p "$CERTS_DIR"
+echo "$CA" | tr '\n' ' ' | sed 's/\\n/ /g; s/ CERTIFICATE/_CERTIFICATE/g' | tr -s ' ' '\n' | tr _ ' ' >"$ca_file.new"
+openssl x509 -noout -in "$ca_file.new" || { echo "CA is no certificate, so this node will use its registries" >&2; exit 0; }
+sync "$ca_file.new" && mv "$ca_file.new" "$ca_file" && sync "$CERTS_DIR"
 
 # usage: entry URL DIAL_TIMEOUT
 entry() { printf "[host.'%s']\ncapabilities = ['pull', 'resolve']\ndial_timeout = '%s'\n" "$1" "$2"; }
@@ -17,7 +25,8 @@ entry() { printf "[host.'%s']\ncapabilities = ['pull', 'resolve']\ndial_timeout 
 # usage: mirrors PATH
 mirrors() {
   for mirror in $MIRRORS; do
-    entry "$mirror$1" 1s
+    entry "https://${mirror#*://}$1" 1s
+    echo "ca = '../${ca_file##*/}'"
     echo "header = {Authorization = 'Bearer $TOKEN'}"
   done
 }

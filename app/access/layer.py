@@ -5,20 +5,22 @@ may be forwarded to peers. Behind the layer, the header `Rykte-Forwarded-By` mar
 
 | The request has | The app gets it |
 | --- | --- |
-| a TLS connection, whose key is still valid | with that header |
+| a peer's TLS connection, whose key is still valid | with that header |
 | a client's token or login token | without that header |
 | neither | not at all: the response is a 401 without a body |
 | neither, but the mirror runs with `--open` | as it was sent, so the header can be forged |
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 import structlog
 
 from app.access.access import SERVER_NAME_SUFFIX, Access
+from app.access.client_tls import server_context
 from app.access.headers import FORWARDED_BY, wsgi_key
+from app.access.tls import Handshake, context_for
 from app.net.address import host_port
 from app.telemetry.metrics import Metrics
 from app.wsgi_contract import ADMITTED, PEER_KEY, ResponseBody, WsgiApp
@@ -47,6 +49,8 @@ class AccessLayer:
     node_name: str
     #: `--open`: no credential is needed.
     is_open: bool
+    #: `--reached-at`: the addresses and names that lead here by NAT.
+    reached_at: Collection[str] = ()
 
     _next_log_at: float = field(default=0.0, init=False)
     _unlogged_refusals: int = field(default=0, init=False)
@@ -68,13 +72,21 @@ class AccessLayer:
         """Tell the server whether this plain request would be passed on. Nothing is counted or logged."""
         return self.is_open or self._has_client_credential(environ)
 
-    def admit_hello(self, hello: bytes, base_environ: Mapping[str, Any]) -> bytes | None:
-        """Return the key for the handshake that begins with these bytes. A mirror that gets none counts as refused."""
+    def admit_hello(self, hello: bytes, base_environ: Mapping[str, Any]) -> Handshake | None:
+        """Return the handshake that begins with these bytes. A mirror that gets none counts as refused."""
         # The peer may know us by another address than that of our socket, for example behind NAT. We accept both.
         key = self.access.find_key(hello, [_arrival_address(base_environ), self.own_address()])
-        if key is None and SERVER_NAME_SUFFIX.encode() in hello:
+        if key is not None:
+            return Handshake(context_for(key, is_server=True), peer_key=key)
+        if SERVER_NAME_SUFFIX.encode() in hello:
             self.record_refusal("wrong_credential", base_environ["REMOTE_ADDR"])
-        return key
+            return None
+        if self.access.first_key is None:
+            return None
+
+        # A hello does not name an IP address. Behind a NodePort, containerd has connected to its own.
+        hosts = frozenset((base_environ["SERVER_NAME"], base_environ["REMOTE_ADDR"], *self.reached_at))
+        return Handshake(server_context(self.access.keys, self.node_name, hosts), peer_key=None)
 
     def login_token(self, client_ip: str, ticket_id: str) -> str:
         """Return the token for a client that has logged in at this node from this address."""

@@ -19,10 +19,18 @@ if TYPE_CHECKING:
     from gevent.ssl import SSLContext
 
 #: The earliest time that a certificate can have, and the one that means "no expiry" (RFC 5280 §4.1.2.5).
-_NOT_BEFORE = datetime(1950, 1, 1, tzinfo=UTC)
-_NOT_AFTER = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
+NOT_BEFORE = datetime(1950, 1, 1, tzinfo=UTC)
+NOT_AFTER = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 #: Room for both sides of all keys that a key file may have.
 _MAX_CONTEXTS = 32
+
+
+class Handshake(NamedTuple):
+    """How the server responds to a hello."""
+
+    context: "SSLContext"
+    #: The HTTP key that a peer proves to have. None for a client, which sends its token afterwards.
+    peer_key: bytes | None
 
 
 class Credentials(NamedTuple):
@@ -48,7 +56,7 @@ def context_for(key: bytes, *, is_server: bool) -> "SSLContext":
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_verify_locations(cadata=certificate.decode())
-    with _as_file(certificate) as certificate_path, _as_file(private_key) as key_path:
+    with as_file(certificate) as certificate_path, as_file(private_key) as key_path:
         context.load_cert_chain(certificate_path, key_path)
     return context
 
@@ -66,8 +74,8 @@ def credentials_of(key: bytes) -> Credentials:
         subject_name=name,
         public_key=private_key.public_key(),
         serial_number=1,
-        not_valid_before=_NOT_BEFORE,
-        not_valid_after=_NOT_AFTER,
+        not_valid_before=NOT_BEFORE,
+        not_valid_after=NOT_AFTER,
     )
     return Credentials(
         certificate=unsigned.sign(private_key, algorithm=None).public_bytes(Encoding.PEM),
@@ -76,7 +84,7 @@ def credentials_of(key: bytes) -> Credentials:
 
 
 @contextmanager
-def _as_file(content: bytes) -> Iterator[str]:
+def as_file(content: bytes) -> Iterator[str]:
     """Yield a path that can be read once. `ssl` takes keys only from files, and a pipe keeps them off the disk."""
     reading_fd, writing_fd = os.pipe()
     with os.fdopen(reading_fd, "rb"):

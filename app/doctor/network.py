@@ -17,6 +17,7 @@ import gevent
 from gevent import socket, ssl  # obeys gevent's timeouts, even in commands where the standard library is not patched
 
 from app.access.access import Access, server_name
+from app.access.client_tls import client_context
 from app.access.tls import context_for
 from app.net.address import Address, host_port
 from app.net.tls_socket import HandshakeFailed
@@ -62,14 +63,14 @@ class Network:
         self._access = access
         self._timeout_s = timeout_s
 
-    def identify(self, address: Address, authorization: str | None = None) -> Identity:
+    def identify(self, address: Address, authorization: str | None = None, trusted: str = "") -> Identity:
         """Request `/v2/`, and return who responds.
 
         We ask as a peer, by TLS, unless `authorization` gives a value for that header. With an empty value, the request
-        has no credential at all.
+        has no credential at all. With `trusted` certificates, we ask by TLS as containerd does.
         """
         try:
-            with self._get_response(address, "/v2/", authorization) as response:
+            with self._get_response(address, "/v2/", authorization, trusted) as response:
                 return read_identity(response.status, response.headers, now=time.time())
         except HandshakeFailed:
             # That is a mirror without our key, or another program. A plain request tells which.
@@ -97,7 +98,9 @@ class Network:
         time.sleep(_RETRY_DELAY_S)
 
     @contextmanager
-    def _get_response(self, address: Address, target: str, authorization: str | None = None) -> Iterator[HTTPResponse]:
+    def _get_response(
+        self, address: Address, target: str, authorization: str | None = None, trusted: str = ""
+    ) -> Iterator[HTTPResponse]:
         """Send a GET and yield its response. The timeout keeps running while the caller reads the body."""
         host = host_port(*address)
         headers = {"Host": host, "Connection": "close"}
@@ -109,15 +112,18 @@ class Network:
         with timeout, closing(HTTPConnection(*address, self._timeout_s)) as connection:
             connection.sock = socket.create_connection(address, self._timeout_s)
             if authorization is None and (key := self._access.first_key):
-                connection.sock = _shake_hands(connection.sock, key, host)
+                peer_context = context_for(key, is_server=False)
+                connection.sock = _shake_hands(connection.sock, peer_context, server_name(key, host))
+            elif trusted:
+                connection.sock = _shake_hands(connection.sock, client_context(trusted), None)
             connection.request("GET", target, headers=headers)
             yield connection.getresponse()
 
 
-def _shake_hands(connected: socket.socket, key: bytes, host: str) -> ssl.SSLSocket:
+def _shake_hands(connected: socket.socket, context: ssl.SSLContext, name: str | None) -> ssl.SSLSocket:
     """Raises `HandshakeFailed`, but not if the connection has merely ended, as when a mirror stops."""
     try:
-        return context_for(key, is_server=False).wrap_socket(connected, server_hostname=server_name(key, host))
+        return context.wrap_socket(connected, server_hostname=name)
     except ssl.SSLEOFError:
         raise
     except ssl.SSLError as error:

@@ -188,5 +188,5 @@ def _spare_context() -> ssl.SSLContext:
     return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
 
-#: That of containerd is plain. That of a peer has TLS, unless the cluster has no key.
+#: Those of containerd and of peers have TLS, unless the cluster has no key.
 type AnySocket = socket | TlsSocket

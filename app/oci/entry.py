@@ -60,9 +60,9 @@ class Entry(Enum):
         url_without_api = url.removesuffix("/").removesuffix("/v2")
         address, _, last_segment = url_without_api.rpartition("/")
 
-        # The mirror speaks plain HTTP, and its prefix is the whole path. So `https://a.test/last` and
-        # `http://a.test/team/last` belong to somebody else.
-        may_be_mirror = address.startswith("http://") and "/" not in address.removeprefix("http://")
+        # The mirror's prefix is the whole path. So `http://a.test/team/last` belongs to somebody else.
+        scheme, _, authority = address.partition("://")
+        may_be_mirror = scheme in ("http", "https") and "/" not in authority
         entry = _ENTRY_BY_PREFIX.get(f"/{last_segment}")
         if may_be_mirror and entry is not None:
             return EntryUrl(entry, address)

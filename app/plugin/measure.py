@@ -30,7 +30,7 @@ from app.oci.key import Digest, InvalidName, Key
 from app.oci.media_types import MANIFEST_TYPES
 from app.oci.platform import own_platform
 from app.plugin.api import as_base_url, direct_session, translate_request_errors
-from app.plugin.peer_session import connect_as_peer
+from app.plugin.peer_session import connect_as_client, connect_as_peer
 from app.plugin.terminal import printable
 from app.plugin.wording import short_digest
 
@@ -165,7 +165,8 @@ class _ImageClient:
     def _open_response(self, endpoint: _Endpoint, reference: str) -> requests.Response:
         """Return a successful response whose body is still unread. The caller closes it."""
         path = f"/v2/{self.image.repository}/{endpoint}/{reference}?{urlencode({'ns': self.image.registry})}"
-        response = self._send_request(self.url + path, self._containerd_credential())
+        url = connect_as_client(self.session, self.url, self.access_keys)
+        response = self._send_request(url + path, self._containerd_credential())
 
         # A mirror sends containerd to the registry for a tag, but tells a peer which digest the tag has on its node.
         if response.status_code == 404 and _is_tag(reference):

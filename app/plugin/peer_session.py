@@ -1,7 +1,7 @@
 """Lets a command ask a registry port as a mirror does: by mutual TLS with the cluster's key (`app/access/tls.py`)."""
 
 from collections.abc import Sequence
-from ssl import SSLEOFError
+from ssl import SSLContext, SSLEOFError
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -10,6 +10,7 @@ from requests.adapters import HTTPAdapter
 from urllib3 import HTTPSConnectionPool
 
 from app.access.access import server_name
+from app.access.client_tls import client_context, trusted_certificates
 from app.access.tls import context_for
 from app.net.http_client import root_cause
 
@@ -26,21 +27,31 @@ def connect_as_peer(session: requests.Session, base_url: str, keys: Sequence[byt
     if not keys:
         return base_url
     address = urlsplit(base_url).netloc
-    session.mount(f"https://{address}/", _PeerAdapter(keys[0], address))
+    adapter = _PeerAdapter(address, context_for(keys[0], is_server=False), server_name(keys[0], address))
+    session.mount(f"https://{address}/", adapter)
+    return f"https://{address}"
+
+
+def connect_as_client(session: requests.Session, base_url: str, keys: Sequence[bytes]) -> str:
+    """Like `connect_as_peer`, but for requests with the token, which only a mirror may see."""
+    if not keys:
+        return base_url
+    address = urlsplit(base_url).netloc
+    session.mount(f"https://{address}/", _PeerAdapter(address, client_context(trusted_certificates(keys)), None))
     return f"https://{address}"
 
 
 class _PeerAdapter(HTTPAdapter):
     """Has a pool of its own, since `requests` would add the public CAs to our context, and so trust any website."""
 
-    def __init__(self, key: bytes, address: str) -> None:
+    def __init__(self, address: str, context: SSLContext, name: str | None) -> None:
         super().__init__()
         parts = urlsplit(f"//{address}")
         self._pool = HTTPSConnectionPool(
             str(parts.hostname),
             parts.port,
-            ssl_context=context_for(key, is_server=False),
-            server_hostname=server_name(key, address),
+            ssl_context=context,
+            server_hostname=name,
             assert_hostname=False,
         )
 

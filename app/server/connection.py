@@ -10,7 +10,7 @@ gunicorn has such a loop too, but it does not fit a mirror:
 So `Connection` has its own loop. It parses a request's head, calls the WSGI app, and passes the app's result to a
 `ResponseWriter`. `plain_head.py` parses the usual heads of containerd and of peers, and gunicorn's parser all others.
 
-Peers share the port with containerd. Their connections begin with a TLS handshake, and then work in the same way.
+The connections of containerd and of peers begin with a TLS handshake, and then work like plain ones.
 """
 
 import logging
@@ -30,15 +30,15 @@ from gunicorn.config import Config as GunicornConfig
 from gunicorn.http import errors, wsgi
 from gunicorn.http.parser import RequestParser
 
-from app.access.tls import context_for
+from app.access.tls import Handshake
 from app.net.tls_socket import AnySocket, HandshakeFailed, TlsSocket
 from app.server.plain_head import SocketAddress, base_environ, parse_plain_head
 from app.source import Interrupted
 from app.transfer.sockets import close_gracefully, has_left, has_unread_bytes, send_all, tcp_of
 from app.wsgi_contract import ADMITTED, CLIENT_LEFT, PEER_KEY, WsgiApp
 
-#: Gets the first bytes of a TLS handshake, and the `base_environ`. Returns the HTTP key for it, or None to decline it.
-type AdmitHello = Callable[[bytes, Mapping[str, Any]], bytes | None]
+#: Gets the first bytes of a TLS handshake, and the `base_environ`. Returns how to respond, or None to decline it.
+type AdmitHello = Callable[[bytes, Mapping[str, Any]], Handshake | None]
 
 #: The settings that gunicorn's parser needs in its `Config`.
 PARSER_SETTINGS: dict[str, Any] = {
@@ -148,20 +148,20 @@ class Connection:
 
     def _shake_hands(self, tcp: socket, hello: bytes) -> bool:
         """Accept or decline TLS, and return whether a request may follow. The hello is still in the socket."""
-        key = self.admit_hello(hello, self._base_environ)
-        if key is None:
+        handshake = self.admit_hello(hello, self._base_environ)
+        if handshake is None:
             decline_tls(tcp)
             return False
 
         self.client_socket = TlsSocket(tcp)
         try:
             with gevent.Timeout(self.head_timeout_s, TimeoutError):
-                self.client_socket.shake_hands(context_for(key, is_server=True))
+                self.client_socket.shake_hands(handshake.context)
         except HandshakeFailed:  # anybody can copy a server name from the network
             self.record_refusal("wrong_credential", self.client_address[0])
             return False
 
-        self._peer_key = key
+        self._peer_key = handshake.peer_key
         return True
 
     def _serve_next_request(self, parser: RequestParser, read_watcher: Any) -> bool:
@@ -253,6 +253,7 @@ class Connection:
 
     def _run_app(self, environ: dict[str, Any], writer: "ResponseWriter") -> None:
         self._latest_environ = environ
+        environ["wsgi.url_scheme"] = "https" if isinstance(self.client_socket, TlsSocket) else "http"
         if self._peer_key is not None:
             environ[PEER_KEY] = self._peer_key
         environ[CLIENT_LEFT] = partial(has_left, self.client_socket)  # the app calls this while it makes a client wait

@@ -23,6 +23,8 @@ SLICE_BYTES = 1024 * 1024
 _LINGER_TIMEOUT_S = 1.0
 _MAX_LINGER_BYTES = 256 * 1024
 _RECEIVE_BYTES = 16384
+#: The first byte of TCP_INFO while both sides are open.
+_TCP_ESTABLISHED = b"\x01"
 
 
 def tcp_of(client: AnySocket) -> socket.socket:
@@ -84,6 +86,10 @@ def shut_down(client: AnySocket, how: int = socket.SHUT_RDWR) -> None:
 
 def has_left(client: AnySocket) -> bool:
     """Return whether the client has closed the connection, or its side of it. Does not block."""
+    # containerd ends TLS with an alert, and the end of the stream would stay hidden behind these unread bytes.
+    if isinstance(client, TlsSocket) and client.tcp.family != socket.AF_UNIX:
+        with suppress(OSError):
+            return client.tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != _TCP_ESTABLISHED
     return _peek(client) == b""
 
 

@@ -115,7 +115,8 @@ _ACCESS_LAYER = AccessLayer(
 
 def fuzz_access_layer(data: bytes) -> None:
     """Send a hello and a request to a mirror, which must accept each only if its credential is valid."""
-    if _ACCESS_LAYER.admit_hello(data, _PLAIN_REQUEST.environ()) is not None:
+    handshake = _ACCESS_LAYER.admit_hello(data, _PLAIN_REQUEST.environ())
+    if handshake is not None and handshake.peer_key is not None:
         assert _SERVER_NAME in data
 
     lines = data.decode("latin-1").split("\n")
