@@ -1,6 +1,6 @@
 """Sends a blob of this node's store to a client.
 
-A file goes from the page cache to containerd by sendfile(2), and to a peer by its counterpart for TLS (`send_file`).
+A file goes from the page cache to a plain connection by sendfile(2), and otherwise by its counterpart for TLS.
 gevent's `socket.sendfile` reads and sends 8 KiB at a time, which gives a third of the throughput. A blob for which
 neither can be used is copied through Python.
 

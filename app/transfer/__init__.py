@@ -20,7 +20,7 @@ A body from this node's store (`app/local/body.py`) does the same with `send_fil
 2. `scheduler.py` says whose slice comes next.
 3. `sockets.py` has the system calls that move the bytes, and those that open and close sockets.
 
-Between mirrors, the socket is encrypted (`app/net/tls_socket.py`).
+If the cluster has a key, the sockets of containerd and of peers are encrypted (`app/net/tls_socket.py`).
 
 **Terms.**
 

@@ -13,7 +13,7 @@ from gevent import socket
 from gevent.socket import wait_write
 
 from app.net.address import Address
-from app.net.tls_socket import AnySocket, TlsSocket
+from app.net.tls_socket import AnySocket, ClientTlsSocket, TlsSocket
 
 #: The usual size of a slice. Other requests run between two slices, and with eight streams they wait 4 ms at p99. We
 #: accept that, because slices of half this size cost two thirds more CPU time (measured).
@@ -87,7 +87,7 @@ def shut_down(client: AnySocket, how: int = socket.SHUT_RDWR) -> None:
 def has_left(client: AnySocket) -> bool:
     """Return whether the client has closed the connection, or its side of it. Does not block."""
     # containerd ends TLS with an alert, and the end of the stream would stay hidden behind these unread bytes.
-    if isinstance(client, TlsSocket) and client.tcp.family != socket.AF_UNIX:
+    if isinstance(client, ClientTlsSocket):
         with suppress(OSError):
             return client.tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != _TCP_ESTABLISHED
     return _peek(client) == b""

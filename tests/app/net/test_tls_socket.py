@@ -1,4 +1,4 @@
-"""`TlsSocket` on real sockets. The presubmit also runs this file with the image's Python."""
+"""`TlsSocket` and `ClientTlsSocket` on real sockets. The presubmit also runs this file with the image's Python."""
 
 import errno
 import ssl
@@ -14,7 +14,7 @@ from gevent import socket
 from gevent.pool import Group
 
 from app.access.tls import context_for
-from app.net.tls_socket import RECORD_BYTES, TlsSocket
+from app.net.tls_socket import RECORD_BYTES, ClientTlsSocket, TlsSocket
 from app.transfer.sockets import close_gracefully, has_left, is_quiet, shut_down, wait_writable
 
 KEY = bytes(32)
@@ -31,9 +31,11 @@ def connect_tcp() -> tuple[socket.socket, socket.socket]:
 
 
 @contextmanager
-def connected_pair() -> Iterator[Pair]:
+def connected_pair(server_class: type[TlsSocket]) -> Iterator[Pair]:
     """Yield the client's and the server's end of a connection."""
-    client, server = map(TlsSocket, connect_tcp())
+    near, far = connect_tcp()
+    client = TlsSocket(near)
+    server = server_class(far)
     with closing(client), closing(server):
         accepting = gevent.spawn(server.shake_hands, context_for(KEY, is_server=True))
         client.shake_hands(context_for(KEY, is_server=False), "name")
@@ -41,9 +43,14 @@ def connected_pair() -> Iterator[Pair]:
         yield client, server
 
 
+@pytest.fixture(params=[TlsSocket, ClientTlsSocket])
+def server_class(request: pytest.FixtureRequest) -> type[TlsSocket]:
+    return request.param
+
+
 @pytest.fixture
-def pair() -> Iterator[Pair]:
-    with connected_pair() as ends:
+def pair(server_class: type[TlsSocket]) -> Iterator[Pair]:
+    with connected_pair(server_class) as ends:
         yield ends
 
 
@@ -100,14 +107,25 @@ def test_bytes_arrive_unchanged_whatever_the_sizes(pair: Pair, seed: int, tmp_pa
     assert client.recv(1) == b""
 
 
-def test_two_slow_peers_each_get_their_own_file(tmp_path: Path) -> None:
+@pytest.mark.parametrize("max_bytes", [1000, RECORD_BYTES, 100_000])
+def test_a_request_arrives_unchanged_and_then_the_end(pair: Pair, max_bytes: int) -> None:
+    client, server = pair
+    request = Random(1).randbytes(3 * RECORD_BYTES + 1)
+
+    client.send(request)
+    shut_down(client, socket.SHUT_WR)
+
+    assert b"".join(iter(partial(server.recv, max_bytes), b"")) == request
+
+
+def test_two_slow_peers_each_get_their_own_file(server_class: type[TlsSocket], tmp_path: Path) -> None:
     """The sockets share a buffer, and each has to wait within a record."""
 
     def transfer(seed: int) -> bool:
         content = Random(seed).randbytes(1_000_000)
         path = tmp_path / str(seed)
         path.write_bytes(content)
-        with connected_pair() as (client, server), path.open("rb") as file:
+        with connected_pair(server_class) as (client, server), path.open("rb") as file:
             server.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 10_000)
             receiving = gevent.spawn(b"".join, iter(partial(client.recv, RECORD_BYTES), b""))
             offset = 0
