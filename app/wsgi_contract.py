@@ -15,7 +15,7 @@ type WsgiApp = Callable[[dict[str, Any], Any], ResponseBody]
 ADMITTED = "rykte.admitted"
 #: The app's outermost layer sets it to the request's `Entry` (`app/oci/entry.py`), and removes that from the path.
 ENTRY = "rykte.entry"
-#: The server sets it to the HTTP key of the connection's TLS handshake, if there was one.
+#: The server sets it to the HTTP key that a peer has proved in its TLS handshake. A client's connection has none.
 PEER_KEY = "rykte.peer_key"
 #: The server sets it to a function that returns whether the client has closed the connection.
 CLIENT_LEFT = "rykte.client_left"

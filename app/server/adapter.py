@@ -8,7 +8,7 @@ must join the cluster before the first request, and leave it when the worker sto
    and wraps its method `run`, the loop that serves requests.
 2. The worker calls `run`. Our wrapper starts the node, and then calls the original loop.
 3. For each request on a `--bind` address, gunicorn calls the adapter, which passes the request on to the node.
-   gunicorn can't mix TLS and plain HTTP on a port, so the adapter takes the connections of peers away from it.
+   gunicorn can't mix TLS and plain HTTP on a port, so the adapter takes the TLS connections away from it.
 4. When the worker is told to stop, the node leaves the cluster. When the loop has ended, the node stops.
 
 Other nodes connect to the address in `RYKTE_REGISTRY_ADDR`, whatever `--bind` says. If gunicorn does not listen there,
@@ -50,7 +50,7 @@ from app.wsgi_contract import CLIENT_LEFT, WsgiApp
 
 #: gunicorn's own loop looks just as often whether the worker has been told to stop.
 _POLL_INTERVAL_S = 1.0
-#: A peer sends its hello at once. A connection that is silent for this long goes to gunicorn, and has its limits.
+#: A hello comes at once. A connection that is silent for this long goes to gunicorn, and has its limits.
 _HELLO_TIMEOUT_S = 2.0
 
 log = logging.getLogger(__name__)

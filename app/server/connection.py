@@ -21,23 +21,23 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from email.utils import formatdate
 from functools import lru_cache, partial
-from socket import MSG_MORE, MSG_PEEK
+from socket import MSG_MORE, MSG_PEEK, SO_RCVLOWAT, SOL_SOCKET
 from typing import Any, NamedTuple
 
 import gevent
-from gevent.socket import socket, wait
+from gevent.socket import socket, wait, wait_read
 from gunicorn.config import Config as GunicornConfig
 from gunicorn.http import errors, wsgi
 from gunicorn.http.parser import RequestParser
 
 from app.access.tls import Handshake
-from app.net.tls_socket import AnySocket, HandshakeFailed, TlsSocket
+from app.net.tls_socket import AnySocket, ClientTlsSocket, HandshakeFailed, TlsSocket, count_missing_bytes
 from app.server.plain_head import SocketAddress, base_environ, parse_plain_head
 from app.source import Interrupted
 from app.transfer.sockets import close_gracefully, has_left, has_unread_bytes, send_all, tcp_of
 from app.wsgi_contract import ADMITTED, CLIENT_LEFT, PEER_KEY, WsgiApp
 
-#: Gets the first bytes of a TLS handshake, and the `base_environ`. Returns how to respond, or None to decline it.
+#: Gets the first record of a TLS handshake, and the `base_environ`. Returns how to respond, or None to decline it.
 type AdmitHello = Callable[[bytes, Mapping[str, Any]], Handshake | None]
 
 #: The settings that gunicorn's parser needs in its `Config`.
@@ -57,8 +57,8 @@ STALL_TIMEOUT_S = 300.0
 #: If the app has not read a request's body, we wait this long for its rest. If that is late, the connection ends.
 _UNREAD_BODY_TIMEOUT_S = 0.1
 
-#: The first bytes of a TLS handshake (RFC 8446 §5.1).
-TLS_HANDSHAKE = b"\x16\x03"
+#: The first byte of a TLS handshake (RFC 8446 §5.1).
+TLS_HANDSHAKE = b"\x16"
 _RECEIVE_BYTES = 8192
 _EV_READ = 1  # from libev
 
@@ -146,20 +146,20 @@ class Connection:
             read_watcher.close()
             close_gracefully(self.client_socket)
 
-    def _shake_hands(self, tcp: socket, hello: bytes) -> bool:
-        """Accept or decline TLS, and return whether a request may follow. The hello is still in the socket."""
-        handshake = self.admit_hello(hello, self._base_environ)
-        if handshake is None:
-            decline_tls(tcp)
-            return False
+    def _shake_hands(self, tcp: socket, first_bytes: bytes) -> bool:
+        """Accept or decline TLS, and return whether a request may follow. `first_bytes` are still in the socket."""
+        with gevent.Timeout(self.head_timeout_s, TimeoutError):
+            handshake = self.admit_hello(_peek_hello(tcp, first_bytes), self._base_environ)
+            if handshake is None:
+                decline_tls(tcp)
+                return False
 
-        self.client_socket = TlsSocket(tcp)
-        try:
-            with gevent.Timeout(self.head_timeout_s, TimeoutError):
+            self.client_socket = ClientTlsSocket(tcp) if handshake.peer_key is None else TlsSocket(tcp)
+            try:
                 self.client_socket.shake_hands(handshake.context)
-        except HandshakeFailed:  # anybody can copy a server name from the network
-            self.record_refusal("wrong_credential", self.client_address[0])
-            return False
+            except HandshakeFailed:  # a client trusts another key, or a stranger has copied a peer's server name
+                self.record_refusal("wrong_credential", self.client_address[0])
+                return False
 
         self._peer_key = handshake.peer_key
         return True
@@ -357,12 +357,31 @@ class ResponseWriter:
         return (self._app_head + server_fields).encode("latin-1")
 
 
+def _peek_hello(tcp: socket, first_bytes: bytes) -> bytes:
+    """Wait for the rest of the first record, and leave it in the socket. Raises `OSError`.
+
+    A post-quantum hello takes two packets. If we decided by the first one, we could take a peer for a client.
+    """
+    hello = first_bytes
+    while missing_bytes := count_missing_bytes(hello):
+        # The bytes that we leave in the socket would keep it readable. So we tell the kernel how many we wait for.
+        wanted_bytes = len(hello) + missing_bytes
+        tcp.setsockopt(SOL_SOCKET, SO_RCVLOWAT, wanted_bytes)
+        wait_read(tcp.fileno())
+        tcp.setsockopt(SOL_SOCKET, SO_RCVLOWAT, 1)
+
+        hello = tcp.recv(wanted_bytes, MSG_PEEK)
+        if len(hello) < wanted_bytes:
+            raise ConnectionAbortedError("the connection has ended within its hello")
+    return hello
+
+
 def decline_tls(client_socket: socket) -> None:
     """Respond to a hello in plain HTTP. Raises no errors that a client causes.
 
-    If hosts.toml has a TLS option for a mirror, containerd tries TLS first, so the handshake is no invalid request.
-    containerd goes on in plain HTTP if our response begins with `HTTP/`, but not if we just close the connection (see
-    its `httpFallback`).
+    If hosts.toml has a TLS option for an `http://` mirror, containerd tries TLS first, also at a mirror without a key.
+    It goes on in plain HTTP if our response begins with `HTTP/`, but not if we just close the connection (see its
+    `httpFallback`).
     """
     with suppress(OSError):
         client_socket.sendall(_error_response("400 Bad Request"))

@@ -14,7 +14,8 @@ The connection that we have just accepted is the *arrival*. These rules apply to
    `would_admit` or `admit_hello`, or we close it. We can't simply refuse the address, because an attacker may share it
    with containerd: behind a Kubernetes hostPort, the CNI plugin portmap gives containerd and all local pods one
    address.
-2. An arrival that passes this check evicts one of its client's anonymous connections, unless all of them are new.
+2. A request that passes this check evicts one of its client's anonymous connections, unless all of them are new. A TLS
+   hello shows no credential. It evicts the oldest of them, even a new one, if there are `MAX_ANONYMOUS_WITH_TLS`.
 3. If the port is full, we evict a connection that is idle or anonymous. But if the arrival's client is *heavy*, which
    means that it has many connections of any kind, we spare the new connections of other clients.
 4. If there is no such connection, we break off a response to the client that has the most connections. That client must
@@ -25,6 +26,10 @@ If a rule allows several connections, we evict the *stalest*: it has gone longes
 
 For example, a port has room for 1,000 connections, and client A keeps them all busy with admitted requests. A's next
 connection is turned away (rule 5). Each further connection of client B evicts one of A's, until both have 500 (rule 4).
+
+**A flood of hellos.** A handshake takes about 0.4 ms. We accept only one connection each time that the hub polls its
+sockets, so running responses go on between two handshakes. We don't limit their rate, because an attacker's hello looks
+like containerd's: a limit would only make it cheaper to lock containerd out.
 """
 
 import json
@@ -54,6 +59,9 @@ type _ClientId = str
 _ADMISSION_TIMEOUT_S = 0.5
 #: We look at this much of that request.
 _MAX_PEEKED_BYTES = 8192
+#: containerd can show its token only after the handshake, and must do so before this many further hellos have come from
+#: its address. We need about 0.5 s for them. The other half of the port is left to the idle connections of the peers.
+MAX_ANONYMOUS_WITH_TLS = 500
 
 #: Sending a 503 takes a connection too, so only this many may wait for theirs. Further ones are closed without it.
 _MAX_TURNED_AWAY = 64
@@ -98,7 +106,7 @@ class Listener:
         self._listening_sockets = _bind_with_loopback(self.address)
         self.address = self._listening_sockets[0].getsockname()
 
-        #: The connections that `app` serves. Only these count towards the limits.
+        #: The connections that `app` serves, the oldest first. Only these count towards the limits.
         self._served: dict[Connection, _ClientId] = {}
         self._turned_away: dict[Connection, _ClientId] = {}
         self._is_closing = False
@@ -179,7 +187,7 @@ class Listener:
         first_bytes = _peek_first_bytes(client_socket)
         base = base_environ(address, client_socket.getsockname())
 
-        # containerd may try TLS first, and can't show a credential in that attempt. It needs our response to go on.
+        # containerd may try TLS at a port that has none. It needs our response to go on.
         is_hello = first_bytes.startswith(TLS_HANDSHAKE)
         if is_hello and self.admit_hello(first_bytes, base) is None:
             decline_tls(client_socket)
@@ -191,10 +199,14 @@ class Listener:
             client_socket.close()
             return
 
-        # The arrival may stay anonymous, since the kubelet's probes pass without a credential. So that such connections
-        # don't pile up, each arrival replaces one. A client that has only new ones does exceed its limit.
         anonymous = self._anonymous_connections_of(client_id)
-        self._evict_stalest([connection for connection in anonymous if not connection.is_new])
+        if not is_hello:
+            # The arrival may stay anonymous, since the kubelet's probes pass without a credential. So that such
+            # connections don't pile up, each arrival replaces one. A client that has only new ones exceeds its limit.
+            self._evict_stalest([connection for connection in anonymous if not connection.is_new])
+        elif len(anonymous) >= MAX_ANONYMOUS_WITH_TLS:
+            # We don't take the stalest, since an attacker could make that containerd's by sending requests on the rest.
+            self._evict(anonymous[0])
         self._serve_or_turn_away(client_socket, address, client_id)
 
     def _serve_or_turn_away(self, client_socket: socket, address: SocketAddress, client_id: _ClientId) -> None:
@@ -296,11 +308,12 @@ class Listener:
 
     def _evict_stalest(self, connections: Sequence[Connection]) -> None:
         """Close the one of these connections that has gone longest without finishing a response, if there is any."""
-        if not connections:
-            return
-        stalest = min(connections, key=lambda connection: connection.last_response_at)
-        del self._served[stalest]
-        shut_down(stalest.client_socket)  # its own greenlet notices that, and closes the socket
+        if connections:
+            self._evict(min(connections, key=lambda connection: connection.last_response_at))
+
+    def _evict(self, connection: Connection) -> None:
+        del self._served[connection]
+        shut_down(connection.client_socket)  # its own greenlet notices that, and closes the socket
 
 
 def _bind_with_loopback(address: SocketAddress) -> list[socket]:

@@ -207,7 +207,7 @@ def test_a_valid_credential_is_served_although_an_attacker_at_its_address_has_us
 
 
 def test_a_valid_request_that_stays_anonymous_evicts_an_older_connection_of_its_client() -> None:
-    """containerd's login is such a request."""
+    """The kubelet's probe is such a request."""
     with listening(anonymous_app, max_connections=PLENTY) as listener, ExitStack() as stack:
         clients = []
         for _ in range(100):
