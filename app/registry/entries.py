@@ -7,7 +7,7 @@ from typing import Any
 from app.access.layer import AccessLayer
 from app.oci.entry import Entry
 from app.registry.tickets import Tickets
-from app.wsgi_contract import ENTRY, ResponseBody
+from app.wsgi_contract import ADMITTED, ENTRY, ResponseBody
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +30,7 @@ class EntryLayer:
 
         # A login comes to get a token, so it can't be required to have one. Its ticket authenticates it instead.
         if self.tickets.is_login(environ):
+            environ[ADMITTED] = True  # or a flood could evict the connection while we read the secret
             response = self.tickets.log_in(environ, self.access_layer)
             start_response(response.status, response.headers)
             return response.body
