@@ -6,7 +6,7 @@ from typing import Any, Self
 
 from gevent import socket
 
-from lab.peer_tls import as_peer
+from lab.peer_tls import as_client, as_peer
 
 
 @dataclass(frozen=True)
@@ -41,6 +41,10 @@ class Client:
     def become_peer(self, key: bytes, address: str) -> None:
         """Shake hands with this HTTP key, for the mirror at `host:port`. Raises `OSError`."""
         self.socket = as_peer(self.socket, key, address)
+
+    def verify_mirror(self, trusted: str, host: str = "127.0.0.1") -> None:
+        """Shake hands as containerd does with this `ca` file and this host in its hosts.toml. Raises `OSError`."""
+        self.socket = as_client(self.socket, trusted, host)
 
     def send(self, *lines: str, body: bytes = b"") -> None:
         """Send the lines of a request, and add the empty line."""

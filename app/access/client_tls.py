@@ -7,14 +7,21 @@ who responds, and goes on to the registry if that is no mirror. All certificates
       a node's CA         trusted for loopback, so that nobody can pass containerd's connection on to another node
         the mirror's      names the addresses at which containerd may have reached it
 
-containerd gets only a CA's certificate, and no private key lies on the disk. We use P-256, unlike `tls.py`, since a
-containerd that is built for FIPS may refuse X25519 and Ed25519.
+**While the key changes**, containerd's `ca` file can have other keys than the mirror, and it is enough that they have
+one in common. For that, the mirror shows one chain through the CAs of all its keys. With the keys `new` and `old`, each
+of these is signed by the next: the mirror's, node (new), node (old), cluster (new), cluster (old). A node's CA thus
+vouches only for its own node. A chain with branches would do for Go, but OpenSSL follows only the first one.
+
+containerd gets only a CA's certificate, and no private key lies on the disk. But whoever has the cluster's key can sign
+any name with these CAs, so they must never go into a system's store. We use P-256, unlike `tls.py`, since a containerd
+that is built for FIPS may refuse X25519 and Ed25519.
 """
 
 import hashlib
 from collections.abc import Collection, Iterable
 from functools import lru_cache
 from ipaddress import ip_address
+from itertools import pairwise
 from typing import TYPE_CHECKING, NamedTuple
 
 from app.access.access import derive_key
@@ -26,40 +33,47 @@ if TYPE_CHECKING:
     from gevent.ssl import SSLContext
 
 _LOOPBACK_HOSTS = ("127.0.0.1", "::1", "localhost")
-#: Room for the addresses of all clients that a mirror usually has.
-_MAX_CONTEXTS = 16
 
 
-class _Holder(NamedTuple):
-    certificate: "x509.Certificate"
+class _Subject(NamedTuple):
+    """A CA or a mirror."""
+
+    name: "x509.Name"
     private_key: "ec.EllipticCurvePrivateKey"
 
 
 def trusted_certificates(keys: Iterable[bytes], node_name: str | None = None) -> str:
-    """Return the PEM by which a client knows this node's mirror, or any mirror, whichever of the keys that uses."""
-    return "".join(_as_pem(_authority(key, node_name)) for key in keys)
+    """Return the PEM by which a client knows this node's mirror, or any mirror, whichever of the keys that uses.
+
+    Nodes and boot scripts store it, so later versions must show a chain that leads to it (`tests/golden/README.md`).
+    """
+    certificates = []
+    for key in keys:
+        cluster = _derive_subject(key, "cluster")
+        authority = _derive_subject(key, f"node {node_name}") if node_name else cluster
+        certificates.append(_issue(authority, issuer=cluster))
+    return "".join(certificates)
 
 
-@lru_cache(maxsize=_MAX_CONTEXTS)
+@lru_cache(maxsize=1)
 def server_context(keys: tuple[bytes, ...], node_name: str, hosts: frozenset[str]) -> "SSLContext":
-    """Return the settings for clients that have connected to loopback or to one of `hosts`."""
+    """Return the settings for clients that have connected to loopback or to one of `hosts`. A new one takes 3 ms."""
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
     from gevent import ssl
 
-    key, *other_keys = keys
-    authority = _authority(key, node_name)
-    own = _issue(key, f"mirror {node_name}", authority, hosts=sorted(hosts.union(_LOOPBACK_HOSTS)))
-    private_key = own.private_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-
-    # While the key changes, a client may know only another one. So each vouches for the first, as each token counts.
-    chain = [own, authority]
-    for other_authority in (_authority(other_key, node_name) for other_key in other_keys):
-        chain += [_issue(key, f"node {node_name}", issuer=other_authority), other_authority]
+    distinct_keys = dict.fromkeys(keys)  # a repeated key would make a loop in the chain
+    authorities = [_derive_subject(key, role) for role in (f"node {node_name}", "cluster") for key in distinct_keys]
+    mirror = _derive_subject(keys[0], f"mirror {node_name}")
+    chain = [_issue(mirror, issuer=authorities[0], hosts=sorted(hosts.union(_LOOPBACK_HOSTS)))]
+    chain += [_issue(authority, issuer=following) for authority, following in pairwise(authorities)]
+    private_key = mirror.private_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.num_tickets = 0
-    with as_file("".join(map(_as_pem, chain)).encode()) as chain_path, as_file(private_key) as key_path:
+    context.num_tickets = 0  # containerd resumes no session
+    # Go asks for the cipher that is fastest on its machine, usually AES-128. OpenSSL would choose AES-256.
+    context.options &= ~ssl.OP_CIPHER_SERVER_PREFERENCE
+    with as_file("".join(chain).encode()) as chain_path, as_file(private_key) as key_path:
         context.load_cert_chain(chain_path, key_path)
     return context
 
@@ -75,46 +89,48 @@ def client_context(trusted: str) -> "SSLContext":
     return context
 
 
-def _authority(key: bytes, node_name: str | None) -> _Holder:
-    cluster = _issue(key, "cluster", issuer=None)
-    return _issue(key, f"node {node_name}", issuer=cluster) if node_name else cluster
-
-
-def _issue(key: bytes, role: str, issuer: _Holder | None, hosts: Collection[str] = ()) -> _Holder:
-    """Return the same bytes each time (RFC 6979), so that the files stay as they are. Without `hosts`, it is a CA."""
+def _derive_subject(key: bytes, role: str) -> _Subject:
+    """`role` is `cluster`, `node NAME` or `mirror NAME`."""
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec
-    from cryptography.hazmat.primitives.hashes import SHA256
 
     seed = derive_key(key, purpose=f"rykte client tls 1 {role}".encode())
-    private_key = ec.derive_private_key(int.from_bytes(seed) % (ec.SECP256R1.group_order - 1) + 1, ec.SECP256R1())
+    curve = ec.SECP256R1()
+    private_key = ec.derive_private_key(int.from_bytes(seed) % (curve.group_order - 1) + 1, curve)
+
     # Each key and node needs a name of its own, since OpenSSL tries only the first CA with the right one.
-    name = x509.Name.from_rfc4514_string(f"CN=rykte {role.split()[0]} {hashlib.sha256(seed).hexdigest()[:16]}")
+    kind, _, _ = role.partition(" ")
+    name = x509.Name.from_rfc4514_string(f"CN=rykte {kind} {hashlib.sha256(seed).hexdigest()[:16]}")
+    return _Subject(name, private_key)
+
+
+def _issue(subject: _Subject, *, issuer: _Subject, hosts: Collection[str] = ()) -> str:
+    """Return a certificate in PEM: a server's for these hosts, or without any a CA's."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives.hashes import SHA256
+    from cryptography.hazmat.primitives.serialization import Encoding
 
     unsigned = x509.CertificateBuilder(
-        issuer_name=issuer.certificate.subject if issuer else name,
-        subject_name=name,
-        public_key=private_key.public_key(),
+        issuer_name=issuer.name,
+        subject_name=subject.name,
+        public_key=subject.private_key.public_key(),
         serial_number=1,
         not_valid_before=NOT_BEFORE,
         not_valid_after=NOT_AFTER,
     ).add_extension(x509.BasicConstraints(ca=not hosts, path_length=None), critical=True)
     if hosts:
         unsigned = unsigned.add_extension(x509.SubjectAlternativeName(map(_as_general_name, hosts)), critical=False)
-    signer = issuer.private_key if issuer else private_key
-    return _Holder(unsigned.sign(signer, SHA256(), ecdsa_deterministic=True), private_key)
+        unsigned = unsigned.add_extension(x509.ExtendedKeyUsage([x509.OID_SERVER_AUTH]), critical=False)
+
+    # With a random signature, `mirror add` would write the `ca` file anew in each run. RFC 6979 needs no randomness.
+    certificate = unsigned.sign(issuer.private_key, SHA256(), ecdsa_deterministic=True)
+    return certificate.public_bytes(Encoding.PEM).decode()
 
 
 def _as_general_name(host: str) -> "x509.GeneralName":
     from cryptography import x509
 
     try:
-        return x509.IPAddress(ip_address(host.removeprefix("::ffff:")))
+        return x509.IPAddress(ip_address(host))
     except ValueError:
         return x509.DNSName(host)
-
-
-def _as_pem(holder: _Holder) -> str:
-    from cryptography.hazmat.primitives.serialization import Encoding
-
-    return holder.certificate.public_bytes(Encoding.PEM).decode()

@@ -6,7 +6,7 @@ may be forwarded to peers. Behind the layer, the header `Rykte-Forwarded-By` mar
 | The request has | The app gets it |
 | --- | --- |
 | a peer's TLS connection, whose key is still valid | with that header |
-| a client's token or login token | without that header |
+| a client's token or login token, by TLS or not | without that header |
 | neither | not at all: the response is a 401 without a body |
 | neither, but the mirror runs with `--open` | as it was sent, so the header can be forged |
 """
@@ -14,6 +14,7 @@ may be forwarded to peers. Behind the layer, the header `Rykte-Forwarded-By` mar
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
+from urllib.parse import urlsplit
 
 import structlog
 
@@ -32,6 +33,9 @@ _FORWARDED_BY_KEY = wsgi_key(FORWARDED_BY)
 _SCHEME_WITHOUT_TLS = "Rykte "
 #: Minimum time between two log lines, so that a flood of refused requests does not fill the log.
 _LOG_INTERVAL_S = 1.0
+#: The certificate names at most this many addresses at which hellos have arrived. Each new one costs a new certificate,
+#: and a program on the node can connect to millions in 127.0.0.0/8.
+MAX_ARRIVAL_HOSTS = 16
 
 
 @dataclass(eq=False)
@@ -52,6 +56,7 @@ class AccessLayer:
     #: `--reached-at`: the addresses and names that lead here by NAT.
     reached_at: Collection[str] = ()
 
+    _arrival_hosts: set[str] = field(default_factory=set, init=False)
     _next_log_at: float = field(default=0.0, init=False)
     _unlogged_refusals: int = field(default=0, init=False)
 
@@ -73,7 +78,7 @@ class AccessLayer:
         return self.is_open or self._has_client_credential(environ)
 
     def admit_hello(self, hello: bytes, base_environ: Mapping[str, Any]) -> Handshake | None:
-        """Return the handshake that begins with these bytes. A mirror that gets none counts as refused."""
+        """Return the handshake that begins with these bytes, or None. A mirror that gets none counts as refused."""
         # The peer may know us by another address than that of our socket, for example behind NAT. We accept both.
         key = self.access.find_key(hello, [_arrival_address(base_environ), self.own_address()])
         if key is not None:
@@ -81,11 +86,15 @@ class AccessLayer:
         if SERVER_NAME_SUFFIX.encode() in hello:
             self.record_refusal("wrong_credential", base_environ["REMOTE_ADDR"])
             return None
-        if self.access.first_key is None:
+        if not self.access.keys:
             return None
 
-        # A hello does not name an IP address. Behind a NodePort, containerd has connected to its own.
-        hosts = frozenset((base_environ["SERVER_NAME"], base_environ["REMOTE_ADDR"], *self.reached_at))
+        # A client's hello does not say which IP address it wants, so the certificate names all that we know of. It
+        # never names the client's own, or a program that passes connections on to us would count as a mirror.
+        if len(self._arrival_hosts) < MAX_ARRIVAL_HOSTS:
+            self._arrival_hosts.add(_arrival_host(base_environ))
+        advertised_host = str(urlsplit(f"//{self.own_address()}").hostname)
+        hosts = frozenset((advertised_host, *self.reached_at, *self._arrival_hosts))
         return Handshake(server_context(self.access.keys, self.node_name, hosts), peer_key=None)
 
     def login_token(self, client_ip: str, ticket_id: str) -> str:
@@ -124,10 +133,15 @@ class AccessLayer:
         return "401 Unauthorized", [("Content-Length", "0"), *_challenge_headers(environ)]
 
 
+def _arrival_host(environ: Mapping[str, Any]) -> str:
+    """Return the IP address of this end of the connection."""
+    host: str = environ["SERVER_NAME"]
+    return host.removeprefix("::ffff:")  # an IPv6 socket shows IPv4 addresses in this form
+
+
 def _arrival_address(environ: Mapping[str, Any]) -> str:
     """Return the `host:port` of this end of the connection."""
-    host = environ["SERVER_NAME"].removeprefix("::ffff:")  # an IPv6 socket shows IPv4 addresses in this form
-    return host_port(host, int(environ["SERVER_PORT"]))
+    return host_port(_arrival_host(environ), int(environ["SERVER_PORT"]))
 
 
 def _challenge_headers(environ: Mapping[str, Any]) -> list[tuple[str, str]]:

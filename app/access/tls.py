@@ -47,7 +47,7 @@ def context_for(key: bytes, *, is_server: bool) -> "SSLContext":
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    # The default of newer OpenSSLs makes a hello larger than a packet, and the server looks only at the first one.
+    # The default of newer OpenSSLs makes a hello larger than a packet, and older mirrors look only at the first one.
     context.set_ecdh_curve("X25519")
     if is_server:
         context.num_tickets = 0  # clients resume no session, and would take a ticket for bytes that nobody asked for

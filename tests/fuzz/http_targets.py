@@ -3,13 +3,15 @@
 A *target* passes any bytes to a decoder, and raises an exception only if it finds a bug. Its *seeds* are valid inputs.
 """
 
+import ssl
 from base64 import b64decode, b64encode
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from app.access.access import Access, bearer_header, client_token, http_key, server_name
+from app.access.access import SERVER_NAME_SUFFIX, Access, bearer_header, client_token, http_key, server_name
 from app.access.layer import AccessLayer
+from app.net.tls_socket import RECORD_BYTES, count_missing_bytes
 from app.oci.key import Digest
 from app.peers.http_message import MessageError, read_head
 from app.registry.oci import OciError, parse_path, requested_span
@@ -20,9 +22,12 @@ from app.telemetry.metrics import Metrics
 
 
 def fuzz_http_parsers(data: bytes) -> None:
-    """Parse the input as the head of a response, the head of a request, a registry's path, and a `Range` header."""
+    """Parse the input as the head of a response, that of a request, a TLS record, a registry's path, and a `Range`."""
     with suppress(MessageError):
         read_head(data)
+
+    # The mirror waits for the missing bytes of a TLS record, and keeps them in memory.
+    assert 0 <= count_missing_bytes(data) <= RECORD_BYTES + 256
 
     # This parser has no error of its own. It returns None for a request that it leaves to gunicorn.
     client_address = ("127.0.0.2", 40000)
@@ -109,15 +114,26 @@ def _protected_app(_environ: dict[str, Any], start_response: Any) -> Iterable[by
 
 # With `is_open=True`, it would need no credential.
 _ACCESS_LAYER = AccessLayer(
-    _ACCESS, _protected_app, Metrics(), clock=lambda: 0.0, own_address=lambda: "", node_name="node", is_open=False
+    _ACCESS,
+    _protected_app,
+    Metrics(),
+    clock=lambda: 0.0,
+    own_address=lambda: "10.0.0.1:7950",
+    node_name="node",
+    is_open=False,
 )
 
 
 def fuzz_access_layer(data: bytes) -> None:
     """Send a hello and a request to a mirror, which must accept each only if its credential is valid."""
     handshake = _ACCESS_LAYER.admit_hello(data, _PLAIN_REQUEST.environ())
-    if handshake is not None and handshake.peer_key is not None:
+    if handshake is None:
+        assert SERVER_NAME_SUFFIX.encode() in data
+    elif handshake.peer_key is None:
+        assert handshake == _ACCESS_LAYER.admit_hello(b"", _PLAIN_REQUEST.environ()), "a hello has cost a certificate"
+    else:
         assert _SERVER_NAME in data
+        assert handshake.context.verify_mode == ssl.CERT_REQUIRED
 
     lines = data.decode("latin-1").split("\n")
     request = _Request(*lines[: len(_Request._fields)])
@@ -153,3 +169,4 @@ _SEED_REQUESTS = [
 ]
 ACCESS_SEEDS = ["\n".join(request).rstrip("\n").encode() for request in _SEED_REQUESTS]
 ACCESS_SEEDS.append(b"\x16\x03\x01\x00\x40" + _SERVER_NAME)
+ACCESS_SEEDS.append(b"\x16\x03\x01\x00\x40" + b"wrong" + SERVER_NAME_SUFFIX.encode())

@@ -16,3 +16,8 @@ def golden(name: str) -> bytes:
 def golden_names(prefix: str) -> list[str]:
     """Return the names of all files with this folder and prefix, such as `serf-0.9.4/datagram`."""
     return sorted(str(path.relative_to(_FOLDER).with_suffix("")) for path in _FOLDER.glob(f"{prefix}*.hex"))
+
+
+def golden_text(path: str) -> str:
+    """Return the text of a file below this folder."""
+    return (_FOLDER / path).read_text()

@@ -6,101 +6,26 @@ can read that name, but only the cluster's nodes have the certificate's private 
 
 import hashlib
 import ssl
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
 from typing import Any
 
-import gevent
 import pytest
-from gevent import socket
-from gevent.server import StreamServer
 
 from app.access.access import Access, server_name
 from app.access.layer import AccessLayer
 from app.access.tls import context_for, credentials_of
 from app.net.address import Address, host_port
-from app.server.listener import Listener
-from app.telemetry.metrics import Metrics, sum_series
-from lab.waiting import strict_wait_until, strict_wait_until_equal
-from tests.app.server.parser_config import parser_config
+from app.telemetry.metrics import Metrics
+from lab.waiting import strict_wait_until
+from tests.app.access.tls_port import FOREIGN_KEY, KEY, SECOND_KEY, Mirror, relay_in_pieces, relay_to
 from tests.http_client import Client
-
-KEY = bytes(range(32))
-SECOND_KEY = bytes(range(1, 33))
-FOREIGN_KEY = bytes(32)
-
-
-class Mirror:
-    """Serves `content` at any path. Peers know it by `address`, or by `advertised`."""
-
-    def __init__(self, *keys: bytes, advertised: str = "192.0.2.1:7950") -> None:
-        self.served_paths: list[str] = []
-        self.access = Access(keys, clock=lambda: 0.0)
-        self._metrics = Metrics()
-        layer = AccessLayer(
-            self.access, self._serve, self._metrics, lambda: 0.0, lambda: advertised, "n", is_open=False
-        )
-        self.listener = Listener(
-            ("127.0.0.1", 0),
-            layer,
-            parser_config(),
-            max_connections=1000,
-            would_admit=lambda _head, _environ: False,
-            admit_hello=layer.admit_hello,
-            record_refusal=layer.record_refusal,
-        )
-        self.listener.open()
-        self.address = host_port(*self.listener.address[:2])
-
-    def _serve(self, environ: dict[str, Any], start_response: Any) -> list[bytes]:
-        self.served_paths.append(environ["PATH_INFO"])
-        start_response("200 OK", [("Content-Length", "7")])
-        return [b"content"]
-
-    def connect(self) -> Client:
-        return Client(self.listener.address)
-
-    def wait_for_refusals(self, count: int) -> None:
-        strict_wait_until_equal(
-            "the refusals", lambda: sum_series(self._metrics.access_refused, reason="wrong_credential"), count
-        )
-
-    def close(self) -> None:
-        self.listener.close()
 
 
 @pytest.fixture
 def mirror() -> Iterator[Mirror]:
     with closing(Mirror(SECOND_KEY, KEY)) as mirror:
         yield mirror
-
-
-@contextmanager
-def relay_to(mirror: Mirror, change_hello: Callable[[bytes], bytes]) -> Iterator[tuple[Address, bytearray]]:
-    """Run a proxy without a key. Yield its address, and all that its clients have sent."""
-    recorded = bytearray()
-
-    def forward(source: socket.socket, target: socket.socket, record: bytearray) -> None:
-        with suppress(OSError):
-            while piece := source.recv(65536):
-                record += piece
-                target.sendall(piece)
-            target.shutdown(socket.SHUT_WR)
-
-    def handle(client: socket.socket, _address: object) -> None:
-        with socket.create_connection(mirror.listener.address) as upstream:
-            recorded.extend(change_hello(client.recv(65536)))
-            upstream.sendall(recorded)
-            responding = gevent.spawn(forward, upstream, client, bytearray())
-            forward(client, upstream, recorded)
-            responding.join()
-
-    server = StreamServer(("127.0.0.1", 0), handle, spawn=10)
-    server.start()
-    try:
-        yield ("127.0.0.1", server.server_port), recorded
-    finally:
-        server.stop(timeout=5)
 
 
 def get_as_peer(connect_to: Address, key: bytes, address: str) -> bytes:
@@ -136,12 +61,18 @@ def test_a_hello_may_name_the_advertised_address_or_that_at_which_it_arrives(wan
 
 
 def test_a_hello_fits_into_one_packet_and_nothing_else_is_readable(mirror: Mirror) -> None:
-    """The mirror looks only at the first bytes that arrive. Each IPv6 link carries 1,200."""
+    """Older mirrors look only at the first bytes that arrive. Each IPv6 link carries 1,200."""
     with relay_to(mirror, change_hello=bytes) as (relay, recorded):
         assert get_as_peer(relay, KEY, mirror.address) == b"content"
 
     assert int.from_bytes(recorded[3:5]) < 1000
     assert b"secret" not in recorded
+
+
+@pytest.mark.parametrize("first_piece_bytes", [1, 4, 5, 60])
+def test_a_peer_whose_hello_arrives_in_pieces_is_served(mirror: Mirror, first_piece_bytes: int) -> None:
+    with relay_in_pieces(mirror, first_piece_bytes) as relay:
+        assert get_as_peer(relay, KEY, mirror.address) == b"content"
 
 
 def test_a_peer_is_served_although_unfinished_hellos_come_from_its_address(mirror: Mirror) -> None:

@@ -290,3 +290,16 @@ def test_a_value_that_names_no_registry_is_refused(flag: str, name: str) -> None
 @pytest.mark.parametrize("text", ["http://registry", "registry:443"])
 def test_a_mirrored_registry_without_a_dot_is_accepted_if_it_is_clearly_a_host(text: str) -> None:
     assert values.mirrored_registry(text) == "registry"
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"), [("10.0.0.1", "10.0.0.1"), ("fd00::1", "fd00::1"), ("node.example.", "node.example")]
+)
+def test_a_host_for_a_certificate_is_an_address_or_a_name(text: str, expected: str) -> None:
+    assert values.ip_or_dns_name(text) == expected
+
+
+@pytest.mark.parametrize("text", ["", "10.0.0.1:7950", "https://node", "*.example", "nöde"])
+def test_anything_else_is_no_host_for_a_certificate(text: str) -> None:
+    with pytest.raises(ValueError, match="is not an IP address or a DNS name"):
+        values.ip_or_dns_name(text)
