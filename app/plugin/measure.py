@@ -1,7 +1,8 @@
 """`rykte explain --measure`: downloads an image through a mirror as containerd does, and stores nothing.
 
 We request the manifest, and then the config and each layer, from the mirror's registry port. Each is verified against
-its digest, and the blobs are timed. That port needs a credential, which we derive from the mirrors' key file.
+its digest, and the blobs are timed. That port needs the token, which we derive from the mirrors' key file, and send
+only by TLS to a mirror that has this key.
 """
 
 import hashlib
@@ -81,15 +82,27 @@ def download_image(
     # The mirror's API gives only the beginning of a layer's digest, so we compare the beginnings.
     skipped = {short_digest(digest) for digest in skipped_digests}
 
-    with direct_session() as session, translate_request_errors(mirror, flag="--mirror"):
-        session.headers["User-Agent"] = f"rykte/{__version__}"  # the mirror does not count this as a pull
+    with (
+        _new_session() as session,
+        _new_session() as peer_session,
+        translate_request_errors(mirror, flag="--mirror"),
+    ):
         try:
-            client = _ImageClient(session, _pin_to_one_address(mirror, timeout_s), image, timeout_s, access_keys)
+            pinned_url = _pin_to_one_address(mirror, timeout_s)
+            connect_as_peer(peer_session, pinned_url, access_keys)
+            url = connect_as_client(session, pinned_url, access_keys)
+            client = _ImageClient(session, peer_session, url, image, timeout_s, access_keys)
             manifest = client.fetch_platform_manifest()
             parts = manifest.children if layers else manifest.children[:1]  # the config comes first
             return [client.measure_blob(part) for part in parts if short_digest(str(part.digest)) not in skipped]
         except (InvalidName, MalformedManifest) as error:
             raise DownloadFailed(f"{image} can't be read: {printable(error)}") from error
+
+
+def _new_session() -> requests.Session:
+    session = direct_session()
+    session.headers["User-Agent"] = f"rykte/{__version__}"  # the mirror does not count this as a pull
+    return session
 
 
 def _pin_to_one_address(mirror: str, timeout_s: float) -> str:
@@ -111,7 +124,9 @@ def _pin_to_one_address(mirror: str, timeout_s: float) -> str:
 class _ImageClient:
     """Requests the parts of one image from a mirror's registry port. A `reference` is a tag or a digest."""
 
+    #: One for the requests that we send as containerd, and one for those as another mirror.
     session: requests.Session
+    peer_session: requests.Session
     url: str
     image: Key
     timeout_s: float
@@ -165,14 +180,12 @@ class _ImageClient:
     def _open_response(self, endpoint: _Endpoint, reference: str) -> requests.Response:
         """Return a successful response whose body is still unread. The caller closes it."""
         path = f"/v2/{self.image.repository}/{endpoint}/{reference}?{urlencode({'ns': self.image.registry})}"
-        url = connect_as_client(self.session, self.url, self.access_keys)
-        response = self._send_request(url + path, self._containerd_credential())
+        response = self._send_request(self.session, path, self._containerd_credential())
 
         # A mirror sends containerd to the registry for a tag, but tells a peer which digest the tag has on its node.
         if response.status_code == 404 and _is_tag(reference):
             response.close()
-            peer_url = connect_as_peer(self.session, self.url, self.access_keys)
-            response = self._send_request(peer_url + path, {FORWARDED_BY: "rykte-explain"})
+            response = self._send_request(self.peer_session, path, {FORWARDED_BY: "rykte-explain"})
         if response.status_code == 200:
             return response
 
@@ -186,9 +199,9 @@ class _ImageClient:
         requested = f"{endpoint} {reference} of {self.image.image_name}"
         raise DownloadFailed(f"{self.url} responds with {response.status_code} for {requested}: {reason}")
 
-    def _send_request(self, url: str, credential: dict[str, str]) -> requests.Response:
+    def _send_request(self, session: requests.Session, path: str, credential: dict[str, str]) -> requests.Response:
         headers = {"Accept": ", ".join(sorted(MANIFEST_TYPES)), "Accept-Encoding": "identity", **credential}
-        return self.session.get(url, headers=headers, timeout=self.timeout_s, stream=True)
+        return session.get(self.url + path, headers=headers, timeout=self.timeout_s, stream=True)
 
     def _containerd_credential(self) -> dict[str, str]:
         if not self.access_keys:

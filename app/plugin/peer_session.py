@@ -1,6 +1,7 @@
-"""Lets a command ask a registry port as a mirror does: by mutual TLS with the cluster's key (`app/access/tls.py`)."""
+"""Lets a command ask a registry port by TLS with the cluster's key: as a mirror does, or as containerd does."""
 
 from collections.abc import Sequence
+from http.client import HTTP_PORT, HTTPS_PORT
 from ssl import SSLContext, SSLEOFError
 from typing import Any
 from urllib.parse import urlsplit
@@ -27,29 +28,34 @@ def connect_as_peer(session: requests.Session, base_url: str, keys: Sequence[byt
     if not keys:
         return base_url
     address = urlsplit(base_url).netloc
-    adapter = _PeerAdapter(address, context_for(keys[0], is_server=False), server_name(keys[0], address))
-    session.mount(f"https://{address}/", adapter)
-    return f"https://{address}"
+    return _mount(session, base_url, context_for(keys[0], is_server=False), server_name(keys[0], address))
 
 
 def connect_as_client(session: requests.Session, base_url: str, keys: Sequence[bytes]) -> str:
-    """Like `connect_as_peer`, but for requests with the token, which only a mirror may see."""
+    """Like `connect_as_peer`, but for requests with the token, which only a mirror may see.
+
+    A session can be prepared for only one of the two.
+    """
     if not keys:
         return base_url
-    address = urlsplit(base_url).netloc
-    session.mount(f"https://{address}/", _PeerAdapter(address, client_context(trusted_certificates(keys)), None))
-    return f"https://{address}"
+    return _mount(session, base_url, client_context(trusted_certificates(keys)), name=None)
 
 
-class _PeerAdapter(HTTPAdapter):
+def _mount(session: requests.Session, base_url: str, context: SSLContext, name: str | None) -> str:
+    url = f"https://{urlsplit(base_url).netloc}"
+    session.mount(f"{url}/", _TlsAdapter(base_url, context, name))
+    return url
+
+
+class _TlsAdapter(HTTPAdapter):
     """Has a pool of its own, since `requests` would add the public CAs to our context, and so trust any website."""
 
-    def __init__(self, address: str, context: SSLContext, name: str | None) -> None:
+    def __init__(self, base_url: str, context: SSLContext, name: str | None) -> None:
         super().__init__()
-        parts = urlsplit(f"//{address}")
+        parts = urlsplit(base_url)
         self._pool = HTTPSConnectionPool(
             str(parts.hostname),
-            parts.port,
+            parts.port or (HTTP_PORT if parts.scheme == "http" else HTTPS_PORT),
             ssl_context=context,
             server_hostname=name,
             assert_hostname=False,

@@ -67,6 +67,7 @@ class FakeRegistryPort:
         #: The path and the query of each request so far.
         self.requests: list[tuple[str, str]] = []
         self.user_agents: set[str] = set()
+        self.schemes: set[str] = set()
 
         self._app: Callable[..., Iterable[bytes]] = self._serve_content
         self._server = Listener(
@@ -97,6 +98,7 @@ class FakeRegistryPort:
     def _handle_request(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
         self.requests.append((environ["PATH_INFO"], environ["QUERY_STRING"]))
         self.user_agents.add(environ["HTTP_USER_AGENT"])
+        self.schemes.add(environ["wsgi.url_scheme"])
         return self._app(environ, start_response)
 
     def _serve_content(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
