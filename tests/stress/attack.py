@@ -8,6 +8,7 @@ An attack is a generator that never ends. It yields after each small step, so th
 import os
 import select
 import socket
+import ssl
 import sys
 import threading
 import time
@@ -15,11 +16,13 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from functools import cache
+from itertools import islice
 from resource import RLIMIT_NOFILE, getrlimit, setrlimit
 
 from app.directory.antientropy import encode_wanted
 from app.directory.versions import Version
 from lab.nodes.rykte import METRICS_PORT, REGISTRY_PORT
+from tests.key_updates import shake_hands_for_key_updates
 
 #: An attack holds this many connections, which is more than the 1,000 for which the registry port has room.
 _HELD_CONNECTIONS = 1100
@@ -30,19 +33,54 @@ _TIMEOUT_S = 5.0
 
 def leave_layers_unread(host: str, blob: str) -> Iterator[None]:
     """Hold many connections, request a large layer on each, and read nothing."""
-    yield from _hold_connections(host, REGISTRY_PORT, f"GET {blob} HTTP/1.1\r\nHost: {host}\r\n\r\n")
+    yield from _hold_connections(host, REGISTRY_PORT, f"GET {blob} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
 
 
 def leave_bodies_unsent(host: str, _blob: str) -> Iterator[None]:
     """Hold many connections, announce a body on each, and send none."""
     yield from _hold_connections(
-        host, REGISTRY_PORT, f"POST /v2/ HTTP/1.1\r\nHost: {host}\r\nContent-Length: 1000\r\n\r\n"
+        host, REGISTRY_PORT, f"POST /v2/ HTTP/1.1\r\nHost: {host}\r\nContent-Length: 1000\r\n\r\n".encode()
     )
 
 
 def stay_silent(host: str, _blob: str) -> Iterator[None]:
     """Hold many connections, and send nothing."""
-    yield from _hold_connections(host, REGISTRY_PORT, "")
+    yield from _hold_connections(host, REGISTRY_PORT, b"")
+
+
+def repeat_hellos(host: str, _blob: str) -> Iterator[None]:
+    """Send a TLS hello on one new connection after another, each of which costs the mirror a signature."""
+    while True:
+        with suppress(OSError), closing(socket.create_connection((host, REGISTRY_PORT), _TIMEOUT_S)) as connection:
+            connection.sendall(_hello())
+            connection.recv(1)
+        yield
+
+
+def leave_handshakes_unfinished(host: str, _blob: str) -> Iterator[None]:
+    """Hold many connections, and send only a TLS hello on each."""
+    yield from _hold_connections(host, REGISTRY_PORT, _hello())
+
+
+def leave_hellos_unfinished(host: str, _blob: str) -> Iterator[None]:
+    """Hold many connections, and send all but the last byte of a TLS hello on each."""
+    yield from _hold_connections(host, REGISTRY_PORT, _hello()[:-1])
+
+
+def send_hellos_to_metrics_port(host: str, _blob: str) -> Iterator[None]:
+    """Hold many connections to a port without TLS, and send a hello on each."""
+    yield from _hold_connections(host, METRICS_PORT, _hello())
+
+
+def send_key_updates(host: str, _blob: str) -> Iterator[None]:
+    """Shake hands, and then send TLS records without content until the server closes the connection."""
+    while True:
+        with suppress(OSError), closing(socket.create_connection((host, REGISTRY_PORT), _TIMEOUT_S)) as connection:
+            records = shake_hands_for_key_updates(connection)
+            while True:
+                connection.sendall(b"".join(islice(records, 100)))
+                yield
+        yield
 
 
 def send_huge_vectors(host: str, _blob: str) -> Iterator[None]:
@@ -61,7 +99,7 @@ def request_metrics(host: str, _blob: str) -> Iterator[None]:
 
 def leave_metrics_unread(host: str, _blob: str) -> Iterator[None]:
     """Hold many connections, request the metrics on each, and read nothing."""
-    yield from _hold_connections(host, METRICS_PORT, f"GET /metrics HTTP/1.1\r\nHost: {host}\r\n\r\n")
+    yield from _hold_connections(host, METRICS_PORT, f"GET /metrics HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
 
 
 #: The kinds of attack, each with the number of clients that run at the same time.
@@ -69,10 +107,25 @@ ATTACKS: dict[str, tuple[Callable[[str, str], Iterator[None]], int]] = {
     "unread": (leave_layers_unread, 1),
     "unsent": (leave_bodies_unsent, 1),
     "silent": (stay_silent, 1),
+    "hellos": (repeat_hellos, 80),
+    "unfinished_handshakes": (leave_handshakes_unfinished, 1),
+    "unfinished_hellos": (leave_hellos_unfinished, 1),
+    "hellos_to_metrics": (send_hellos_to_metrics_port, 1),
+    "key_updates": (send_key_updates, 4),
     "vectors": (send_huge_vectors, 20),
     "metrics": (request_metrics, 80),
     "unread_metrics": (leave_metrics_unread, 1),
 }
+
+
+@cache
+def _hello() -> bytes:
+    """Return a client's TLS hello. The server can't tell that it is the same each time."""
+    outgoing = ssl.MemoryBIO()
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="127.0.0.1")
+    with suppress(ssl.SSLWantReadError):
+        client.do_handshake()
+    return outgoing.read()
 
 
 @cache
@@ -81,7 +134,7 @@ def _huge_filter_request() -> bytes:
     return encode_wanted(versions, everything=False)
 
 
-def _hold_connections(host: str, port: int, request: str) -> Iterator[None]:
+def _hold_connections(host: str, port: int, request: bytes) -> Iterator[None]:
     """Open many connections and keep them open. Replace those that the server closes."""
     held: deque[socket.socket] = deque()
     while True:
@@ -102,7 +155,7 @@ def _hold_connections(host: str, port: int, request: str) -> Iterator[None]:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         with suppress(OSError):
             connection.connect((host, port))
-            connection.sendall(request.encode())
+            connection.sendall(request)
         yield
 
 

@@ -1,8 +1,9 @@
-"""While a pod without any permission floods a mirror with requests, containerd and the kubelet are served as before.
+"""While a pod without any permission floods a mirror with requests, its real clients are served as before.
 
-`attack.py` has the kinds of floods. The test itself sends the requests of containerd and of the kubelet.
+`attack.py` has the kinds of floods. The test itself sends the requests of containerd, a peer and the kubelet.
 """
 
+import ssl
 import sys
 import time
 from collections.abc import Iterator
@@ -10,9 +11,14 @@ from contextlib import closing, suppress
 from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
+from app.access.access import server_name
+from app.access.client_tls import client_context, trusted_certificates
+from app.access.key_file import read_http_keys
+from app.access.tls import context_for
 from app.commands.keygen import new_key
 from lab.images import build_image, write_layout
 from lab.loopback.mirrors import LoopbackNode
@@ -36,6 +42,13 @@ ATTACK_S = 3
 PAUSE_S = 0.05
 #: During a flood, the mirror closes a new connection that sends no request for 0.5 s. Half of that is safe.
 MAX_SEND_DELAY_S = 0.25
+
+
+class Tls(NamedTuple):
+    """How a client shakes hands."""
+
+    context: ssl.SSLContext
+    server_name: str | None
 
 
 class AttackedMirror:
@@ -66,7 +79,14 @@ class AttackedMirror:
             key_file=None if is_open else key_file,
         )
         write_layout(settings.layout, {"registry.example/app:1": IMAGE})
-        self._containerd_headers = {} if is_open else {"Authorization": settings.token}
+        self._token_header = {} if is_open else {"Authorization": settings.token}
+        self._containerds_tls = self._peers_tls = None
+        if not is_open:
+            (key,) = read_http_keys(key_file)
+            self._containerds_tls = Tls(client_context(trusted_certificates([key], settings.name)), server_name=None)
+            self._peers_tls = Tls(
+                context_for(key, is_server=False), server_name(key, f"{NODE_ADDRESS}:{REGISTRY_PORT}")
+            )
         self.process = Process(settings.command(seed=None), self.node, self._etc_hosts, settings.log)
 
     def start_attack(self, kind: str, *, source: Namespace, target_address: str) -> Process:
@@ -76,13 +96,23 @@ class AttackedMirror:
         return attack
 
     def status_for_containerd(self, path: str, **headers: str) -> int:
-        return self._request_status(LOOPBACK, REGISTRY_PORT, path, self._containerd_headers | headers)
+        headers |= self._token_header
+        return self._request_status(self.node, LOOPBACK, REGISTRY_PORT, path, headers, self._containerds_tls)
+
+    def status_for_plain_client(self, path: str) -> int:
+        return self._request_status(self.node, LOOPBACK, REGISTRY_PORT, path, self._token_header)
+
+    def status_for_peer(self, path: str) -> int:
+        """The peer has the pod's address, as if both were behind the NAT of another node."""
+        return self._request_status(self.pod, NODE_ADDRESS, REGISTRY_PORT, path, headers={}, tls=self._peers_tls)
 
     def status_for_kubelet(self, path: str) -> int:
-        return self._request_status(NODE_ADDRESS, METRICS_PORT, path, headers={})
+        return self._request_status(self.node, NODE_ADDRESS, METRICS_PORT, path, headers={})
 
-    def _request_status(self, host: str, port: int, path: str, headers: dict[str, str]) -> int:
-        """Send a request from the node, and return the status of the response.
+    def _request_status(
+        self, source: Namespace, host: str, port: int, path: str, headers: dict[str, str], tls: Tls | None = None
+    ) -> int:
+        """Send a request on a new connection, and return the status of the response.
 
         On a busy machine, this process may stall between connecting and sending. The mirror then rightly takes it for
         an attacker, so such an attempt does not count, and is repeated.
@@ -90,14 +120,32 @@ class AttackedMirror:
         while True:
             with closing(HTTPConnection(host, port)) as connection:
                 began_at = time.monotonic()
-                connection.sock = self.node.connect(port, host, timeout_s=30)
-                with suppress(ConnectionError):  # if the attempt counts, `getresponse` fails too
-                    connection.request("GET", path, headers=headers)
+                connection.sock = source.connect(port, host, timeout_s=30)
+                with suppress(ConnectionError):  # if the attempt counts, its rest fails too
+                    if tls is None:
+                        connection.request("GET", path, headers=headers)
+                    else:
+                        _send_hello(connection, tls)
+                if time.monotonic() - began_at >= MAX_SEND_DELAY_S:
+                    continue
 
-                if time.monotonic() - began_at < MAX_SEND_DELAY_S:
-                    response = connection.getresponse()
-                    response.read()
-                    return response.status
+                if tls is not None:
+                    connection.sock.settimeout(30)
+                    connection.sock.do_handshake()
+                    connection.request("GET", path, headers=headers)
+                response = connection.getresponse()
+                response.read()
+                return response.status
+
+
+def _send_hello(connection: HTTPConnection, tls: Tls) -> None:
+    """Begin the handshake, without waiting for the mirror."""
+    connection.sock = tls.context.wrap_socket(
+        connection.sock, server_hostname=tls.server_name, do_handshake_on_connect=False
+    )
+    connection.sock.setblocking(False)
+    with suppress(ssl.SSLWantReadError):
+        connection.sock.do_handshake()
 
 
 @pytest.fixture(scope="module", params=["closed", "open"])
@@ -111,11 +159,13 @@ def mirror(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 
 def assert_node_is_served_during(attack: Process, mirror: AttackedMirror) -> None:
-    """Check that all requests of containerd and all health checks succeed, until the attack ends."""
+    """Check that all requests of the real clients and all health checks succeed, until the attack ends."""
     try:
         while attack.is_running():
             assert mirror.status_for_containerd(SMALL_BLOB) == 200
             assert mirror.status_for_containerd(LARGE_BLOB, Range="bytes=0-999") == 206
+            assert mirror.status_for_plain_client(SMALL_BLOB) == 200
+            assert mirror.status_for_peer(SMALL_BLOB) == 200
             assert mirror.status_for_kubelet("/livez") == 200
             time.sleep(PAUSE_S)
         assert "attack finished" in attack.tail(), "the attacker has crashed"
@@ -136,6 +186,10 @@ def test_flood_from_a_pod(mirror: AttackedMirror, kind: str) -> None:
     [
         pytest.param("silent", LOOPBACK, id="silent connections from containerd's address"),
         pytest.param("unread", LOOPBACK, id="unread layers from containerd's address"),
+        pytest.param("hellos", LOOPBACK, id="hellos from containerd's address"),
+        pytest.param("unfinished_handshakes", LOOPBACK, id="unfinished handshakes from containerd's address"),
+        pytest.param("unfinished_hellos", LOOPBACK, id="unfinished hellos from containerd's address"),
+        pytest.param("hellos_to_metrics", NODE_ADDRESS, id="hellos from the kubelet's address"),
         pytest.param("metrics", NODE_ADDRESS, id="requests for metrics from the kubelet's address"),
         pytest.param("unread_metrics", NODE_ADDRESS, id="unread metrics from the kubelet's address"),
     ],
