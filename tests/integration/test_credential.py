@@ -9,6 +9,7 @@ The tests use two nodes with real containerds. `rykte.mirror_add` runs that comm
 """
 
 import base64
+import re
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -124,6 +125,10 @@ def test_each_credential_reaches_only_its_own_host(lab: Lab, has_token: bool) ->
         cache_url = f"http://{registry_host.address}:{CACHE_PORT}"
         key_option = ("--key-file", lab.key_file) if has_token else ()
         node.rykte.mirror_add("--mirror", mirror_url, "--mirror", cache_url, *key_option)
+        # The recorder can't read TLS. containerd sends the same headers without it.
+        hosts_file = node.containerd.certs_dir / REGISTRY / "hosts.toml"
+        plain_text = re.sub(r"(?m)^ *(ca|skip_verify) = .*\n", "", hosts_file.read_text())
+        hosts_file.write_text(plain_text.replace("https://127.0.0.1", "http://127.0.0.1"))
 
         node.pull(f"{repository}:v1", login=LOGIN)
 
