@@ -10,6 +10,9 @@ model encrypts nothing, and has records only in the handshake:
 The product's code runs above that, except for `TlsSocket.send_file`. A body arrives byte by byte, so the simulation
 can't show what a part of a record or a damaged one does.
 
+The simulated containerd speaks plain HTTP with its token, as a hosts.toml that is written by hand makes it. Its real
+handshake stays on the node and takes about a millisecond, so a model would change no decision.
+
 Import this only after `kernel.install` and `network.install`.
 """
 
