@@ -142,9 +142,9 @@ def test_the_files_of_a_killed_watch_are_removed_when_the_next_watch_stops(lab: 
     with ScriptedRegistry(lab) as registry:
         name, _ = registry.push("app")
         assert try_pull(node, name).ok
-    node.rykte.start_watch_hosts("--strict-registry", "strict.test")
+    node.rykte.start_watch_hosts("--registry", "named.test")
     lab.start_mirrors(node.name)
-    all_directories = {"_default", "strict.test", registry.name}
+    all_directories = {"_default", "named.test", registry.name}
     wait_until_equal("the directories", partial(registry_directories, node), all_directories, timeout_s=30)
 
     # A killed watch can't clean up, so its files stay.
