@@ -2,6 +2,7 @@
 
 The password, also called the *token*, comes from an *HTTP key*, which is derived from a key in the cluster's key file.
 containerd finds the password in its hosts.toml, but a person who uses another client needs this command.
+So does the boot script of a new node, which also needs the certificates of `--ca`.
 """
 
 from pathlib import Path
@@ -16,7 +17,11 @@ from app.commands.serve import serve_option
 
 @click.command()
 @serve_option("--key-file", type=click.Path(path_type=Path), required=True)
-@click.option("--ca", is_flag=True, help="Print the certificates by which a client knows the mirrors. They are public.")
+@click.option(
+    "--ca",
+    is_flag=True,
+    help="Print the certificates by which a client verifies the mirrors instead, one for each key. They are no secret.",
+)
 def token(key_file: Path, *, ca: bool) -> None:
     """Print the password with which skopeo, podman and other clients log in to a mirror. Any user name works.
 

@@ -115,6 +115,9 @@ class CertsDirectory:
         registries = []
         for root in filter(is_readable, self.later_dirs):
             for path in sorted(root.iterdir()):
+                # A file can have a name like a registry's, as our CA file has in Docker's certs directory.
+                if os.path.isfile(path):  # noqa: PTH113  # this never raises
+                    continue
                 registry = Registry.of_directory(path.name)
                 with suppress(UnreadableCertsDirectory):  # an earlier one may have the registry's settings
                     if registry and self.directory_without_rykte(registry) == path:

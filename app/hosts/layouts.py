@@ -110,7 +110,7 @@ def find_copy_of_implied_server(settings: Mapping[str, Any]) -> str | None:
 
 
 def _can_bridge_outages(mirror_url: str, options: HostOptions) -> bool:
-    """Return whether this mirror is asked for tags, and we would recognize its entries. With a path we don't."""
+    """Return whether this mirror is asked for tags, and we would recognize its entries. With a path, we don't."""
     entry, _ = Entry.of_url(Entry.LAST.url(mirror_url))
     return entry is Entry.LAST and resolves_tags(options)
 

@@ -43,7 +43,7 @@ class HostsOutcome(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class HostsChange:
-    """What a command has done to one directory."""
+    """What a command has done to one directory, or to the CA file."""
 
     directory: str
     outcome: HostsOutcome

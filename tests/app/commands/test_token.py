@@ -5,8 +5,11 @@ from base64 import b64encode
 from pathlib import Path
 
 from click.testing import CliRunner
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from app.access.access import Access
+from app.access.client_tls import trusted_certificates
 from app.access.key_file import read_http_keys
 from app.cli import cli
 from app.commands.keygen import new_key
@@ -23,6 +26,19 @@ def test_the_password_belongs_to_the_first_key_of_the_file(tmp_path: Path) -> No
     authorization = "Basic " + b64encode(b"user:" + password).decode()
     assert Access([first_key], clock=time.time).has_token(authorization)
     assert not Access([second_key], clock=time.time).has_token(authorization)
+
+
+def test_the_certificates_vouch_for_each_node_with_each_key_and_come_without_a_secret(tmp_path: Path) -> None:
+    key_file = tmp_path / "keys"
+    key_file.write_text(f"{new_key()}\n{new_key()}\n")
+
+    result = CliRunner().invoke(cli, ["token", "--ca", f"--key-file={key_file}"])
+
+    authorities = x509.load_pem_x509_certificates(result.stdout_bytes)
+    for authority, key in zip(authorities, read_http_keys(key_file), strict=True):
+        of_node = x509.load_pem_x509_certificate(trusted_certificates([key], "n1").encode())
+        of_node.verify_directly_issued_by(authority)
+    assert result.stdout_bytes == b"".join(each.public_bytes(Encoding.PEM) for each in authorities)
 
 
 def test_the_key_file_is_a_required_option() -> None:

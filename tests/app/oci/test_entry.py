@@ -33,10 +33,22 @@ def test_an_entrys_url_may_lack_v2_or_end_with_a_slash(url: str) -> None:
 
 @pytest.mark.parametrize(
     "url",
-    ["https://a.test/last/v2", "http://a.test/v2/last", "http://a.test/x/last/v2", "http://a.test/v2", "last", ""],
+    [
+        "https://a.test/x/last/v2",
+        "ftp://a.test/last/v2",
+        "http://a.test/v2/last",
+        "http://a.test/x/last/v2",
+        "http://a.test/v2",
+        "last",
+        "",
+    ],
 )
-def test_a_url_with_tls_or_another_path_is_plain_and_stays_as_it_is(url: str) -> None:
+def test_a_url_with_another_scheme_or_path_is_plain_and_stays_as_it_is(url: str) -> None:
     assert Entry.of_url(url) == (Entry.PLAIN, url)
+
+
+def test_an_entry_may_have_tls() -> None:
+    assert Entry.of_url("https://127.0.0.1:7950/last/v2") == (Entry.LAST, "https://127.0.0.1:7950")
 
 
 @pytest.mark.parametrize("path", ["/v2/last/v2/app/blobs/x", "/last", "/last/_rykte/v1/x", "//last/v2/", "/x/v2/"])
