@@ -9,12 +9,12 @@ charge the later runs to its pulls.
 import time
 from collections.abc import Sequence
 
-from app.hosts.watch import HOSTS_POLL_INTERVAL_S, LIST_POLL_INTERVAL_S
+from app.hosts.watch import HOSTS_POLL_INTERVAL_S, URGENT_POLL_INTERVAL_S
 from bench.dataplane.measure import process_tree
 from lab.process_stat import ProcessStat
 
 #: A watch acts on a change at its second poll at the latest. So after a longer pause, no run is pending.
-_MIN_QUIET_S = 2 * HOSTS_POLL_INTERVAL_S + 2 * LIST_POLL_INTERVAL_S
+_MIN_QUIET_S = 2 * HOSTS_POLL_INTERVAL_S + 2 * URGENT_POLL_INTERVAL_S
 _TIMEOUT_S = 180.0
 _POLL_INTERVAL_S = 0.2
 
