@@ -18,7 +18,8 @@ files in this order:
    - `containerd.py` for containerd's version, and `docker.py` for Docker's configuration.
    - `containerd_files.py`, `containerd_settings.py` and `config_path.py` for containerd's configuration.
    - `hosts.py`, `hosts_strict.py`, `hosts_last_entry.py` and `hosts_upkeep.py` for the hosts.toml files. Begin with
-     `hosts_file.py`, which reads them, and `hosts_mirrors.py`, which finds the mirrors among their hosts.
+     `hosts_file.py`, which reads them, and `hosts_mirrors.py`, which finds the mirrors among their hosts. `hosts_ca.py`
+     reads the certificates by which containerd verifies those.
    - `peers.py` for the other mirrors. `network.py` sends the requests to them, and to the hosts of a hosts.toml.
 3. `node_doctor.py` decides when a running node is inspected, confirms new faults, and logs them. `wiring.py` connects
    it with the other parts of the node.

@@ -43,10 +43,12 @@ class Identity:
     our_clock_ahead_s: float | None = None
     #: Whether the sender is a mirror that does not accept the request's credential.
     has_refused: bool = False
+    #: Whether the sender is a mirror that the request's certificates don't vouch for. It has got no credential.
+    is_unverified: bool = False
 
     @property
     def is_mirror(self) -> bool:
-        return self.node is not None or self.has_refused
+        return self.node is not None or self.has_refused or self.is_unverified
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +77,8 @@ class Network:
         except HandshakeFailed:
             # That is a mirror without our key, or another program. A plain request tells which.
             identity = self.identify(address, authorization="")
+            if trusted:
+                return replace(identity, has_refused=False, is_unverified=identity.is_mirror)
             return replace(identity, has_refused=identity.is_mirror)
         except HTTPException as error:
             # If the connection was closed without a response, the error is an `OSError` too, and we have learned

@@ -16,6 +16,7 @@ from gevent import socket
 from gevent.server import StreamServer
 
 from app.access.access import Access
+from app.access.client_tls import trusted_certificates
 from app.doctor.network import Identity, Network, try_request
 from app.net.address import Address
 from app.net.tls_socket import TlsSocket
@@ -117,6 +118,20 @@ def test_requests_use_tls_and_no_token() -> None:
 def test_after_a_failed_handshake_a_plain_request_tells_who_is_there(response: bytes, identity: Identity) -> None:
     with serve_response(response) as server:
         assert Network(ONE_KEY).identify(server.address) == identity
+
+    assert server.received_authorizations() == []
+
+
+@pytest.mark.parametrize(
+    ("response", "identity"),
+    [
+        pytest.param(STATUS_UNAUTHORIZED + b"Server: rykte\r\n\r\n", Identity(is_unverified=True), id="a mirror"),
+        pytest.param(STATUS_OK + b"\r\n", Identity(), id="other program"),
+    ],
+)
+def test_a_host_that_the_certificates_do_not_vouch_for_gets_no_token(response: bytes, identity: Identity) -> None:
+    with serve_response(response) as server:
+        assert Network(NO_KEYS).identify(server.address, "Bearer t", trusted_certificates([KEY])) == identity
 
     assert server.received_authorizations() == []
 
