@@ -27,8 +27,9 @@ containerd 1.x, or a registry without TLS, it starts only if the registry drops 
 If `watch-hosts` can't read containerd's configuration, it does not learn of the chunks, and writes the copy anyway.
 
 The copy must name one registry, since containerd fills in the pull's registry only for the server. So if an operator
-copies or links that directory to another registry's name, containerd sends the other registry's pulls to the first one
-until the next `rykte mirror add` or `remove`. A watch runs `add` within about 10 s.
+copies or links that directory to another registry's name, containerd would send the other registry's pulls to the first
+one until the next `rykte mirror add` or `remove`. A running mirror ends these pulls (`app/registry/wrong_file.py`), and
+a watch runs `add` within about 10 s.
 """
 
 from collections.abc import Mapping

@@ -14,6 +14,10 @@ A request does not say what has happened to it before, so the file names the mir
 from enum import Enum
 from typing import NamedTuple
 
+#: By this header, an entry says for which registry its hosts.toml was written. `app/hosts/plan.py` says which entries
+#: have it, and `app/registry/wrong_file.py` what the mirror does with it.
+WRITTEN_FOR_HEADER = "Rykte-Written-For"
+
 
 class EntryPath(NamedTuple):
     """The path of a request, taken apart."""

@@ -196,13 +196,12 @@ def test_no_last_entry_in_a_shared_file_without_a_server(file: HostsFile) -> Non
 @pytest.mark.parametrize(
     ("mirror_url", "options"),
     [
-        pytest.param("https://mirror.test", MIRROR_OPTIONS, id="has TLS"),
         pytest.param(f"{MIRROR}/path", MIRROR_OPTIONS, id="has a path"),
         pytest.param(MIRROR, MIRROR_OPTIONS | DIGESTS_ONLY, id="resolves no tags"),
     ],
 )
 def test_no_last_entry_for_a_mirror_that_could_not_use_it(mirror_url: str, options: Options) -> None:
-    """A last entry serves to resolve tags, and Rykte recognizes it only in the form `http://HOST:PORT/last/v2`."""
+    """A last entry serves to resolve tags, and Rykte recognizes it only if `/last/v2` is its whole path."""
     assert with_last_entry({mirror_url: options}, top_level={}, only_registry="a.test") == {mirror_url: options}
 
 

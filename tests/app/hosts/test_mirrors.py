@@ -82,7 +82,7 @@ def test_a_mirror_that_containerd_could_not_use_is_refused(text: str) -> None:
 def test_a_mirrors_path_and_options_reach_the_hosts_toml(text: str, url: str, options: dict[str, Any]) -> None:
     assert parse_mirror(text) == (url, options)
 
-    file = hosts_toml(Registry.parse("docker.io"), Mirrors((url,), options={url: options}), OriginalSettings())
+    file = hosts_toml(Registry.parse("_default"), Mirrors((url,), options={url: options}), OriginalSettings())
 
     defaults = {"capabilities": ["pull", "resolve"], "dial_timeout": "200ms", WRITTEN_BY_RYKTE: True}
     assert tomllib.loads(file.decode())["host"][url] == defaults | options

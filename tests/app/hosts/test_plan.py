@@ -29,6 +29,7 @@ from app.hosts.mirrors import Mirrors, parse_mirror
 from app.hosts.plan import MirrorError, OriginalSettings, hosts_toml
 from app.hosts.registries import DEFAULT, Registry
 from app.hosts.schema import OPTIONS, WRITTEN_BY_RYKTE, hosts_with_tables
+from app.oci.entry import WRITTEN_FOR_HEADER
 from app.oci.key import DOCTOR_REGISTRY
 
 MIRROR = "http://127.0.0.1:5000"
@@ -36,6 +37,8 @@ LAST_ENTRY = f"{MIRROR}/last/v2"
 CACHE = "https://cache.test"
 DOCKER_HUB = Registry.parse("https://docker.io")
 DOCKER_HUB_SERVER = "https://registry-1.docker.io"
+#: The header field of the mirror's entries in a file for Docker Hub.
+FOR_DOCKER_HUB = {WRITTEN_FOR_HEADER: "docker.io"}
 ONE_MIRROR = Mirrors((MIRROR,))
 #: `is_surely_2` says that containerd's own configuration proves its version to be 2.x.
 ONE_MIRROR_ON_CONTAINERD_2 = Mirrors((MIRROR,), is_surely_2=True)
@@ -78,9 +81,9 @@ def test_a_new_file_has_the_mirror_then_the_registry_then_the_last_entry() -> No
     options = {"capabilities": ["pull", "resolve"], "dial_timeout": "200ms", WRITTEN_BY_RYKTE: True}
     assert settings.keys() == {WRITTEN_BY_RYKTE, "host"}
     assert list(settings["host"].items()) == [
-        (MIRROR, options),
+        (MIRROR, options | {"header": FOR_DOCKER_HUB}),
         (DOCKER_HUB_SERVER, options | {"dial_timeout": "7s"}),
-        (LAST_ENTRY, options),
+        (LAST_ENTRY, options | {"header": FOR_DOCKER_HUB}),
     ]
 
 
@@ -146,7 +149,7 @@ def test_a_second_mirror_resolves_tags_only_if_its_options_allow_it(
 def test_the_mirror_gets_the_configured_headers() -> None:
     settings = _plan_settings(mirrors=Mirrors((MIRROR,), header={"Authorization": "Basic eA=="}))
 
-    assert settings["host"][MIRROR]["header"] == {"Authorization": "Basic eA=="}
+    assert settings["host"][MIRROR]["header"] == {"Authorization": "Basic eA==", **FOR_DOCKER_HUB}
 
 
 def test_the_token_replaces_the_authorization_of_the_first_mirror_only() -> None:
@@ -155,11 +158,11 @@ def test_the_token_replaces_the_authorization_of_the_first_mirror_only() -> None
     settings = _plan_settings(Registry.parse("reg.test"), mirrors, original=b'[host."https://old.test"]\n')
 
     assert [(url, options.get("header")) for url, options in settings["host"].items()] == [
-        (MIRROR, {"X-A": "b", "Authorization": "Bearer t"}),
+        (MIRROR, {"X-A": "b", "Authorization": "Bearer t", WRITTEN_FOR_HEADER: "reg.test"}),
         (CACHE, {"authorization": "Basic eA==", "X-A": "b"}),
         ("https://old.test", None),
         ("https://reg.test", None),
-        (LAST_ENTRY, {"X-A": "b", "Authorization": "Bearer t"}),
+        (LAST_ENTRY, {"X-A": "b", "Authorization": "Bearer t", WRITTEN_FOR_HEADER: "reg.test"}),
     ]
     assert "header" not in settings
 
@@ -221,7 +224,8 @@ def test_an_original_that_names_the_mirror_is_merged_into_the_first_host() -> No
     hosts = _plan_settings(original=original.encode())["host"]
 
     assert list(hosts) == [MIRROR, "https://a.test", DOCKER_HUB_SERVER, LAST_ENTRY]
-    assert hosts[MIRROR] == {"ca": "x.crt", **ONE_MIRROR.host_options(MIRROR)}  # our capabilities replace "push"
+    # Our capabilities replace "push".
+    assert hosts[MIRROR] == {"ca": "x.crt", **ONE_MIRROR.host_options(MIRROR), "header": FOR_DOCKER_HUB}
 
 
 def test_a_second_mirror_keeps_the_options_that_the_original_gave_it() -> None:
@@ -480,8 +484,8 @@ def test_an_ipv6_mirror_has_the_same_settings_for_both_versions(containerd: int,
     assert _has_ipv6_in_a_table_name(text) == has_ipv6_table
     settings = _parse_toml(text)
     assert list(settings["host"]) == [*urls, CACHE, DOCKER_HUB_SERVER, LAST_ENTRY]
-    for url in urls:
-        assert settings["host"][url] == mirrors.host_options(url)
+    assert settings["host"][MIRROR] == mirrors.host_options(MIRROR) | {"header": {**mirrors.header, **FOR_DOCKER_HUB}}
+    assert settings["host"][IPV6_MIRROR] == mirrors.host_options(IPV6_MIRROR)
     assert settings["ca"] == "x.crt"
     assert settings["header"] == {"X": "1"}
     assert settings["host"][CACHE] == {"ca": "c.crt"}
