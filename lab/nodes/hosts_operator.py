@@ -12,6 +12,7 @@ import re
 import shutil
 from pathlib import Path
 
+from app.hosts.ca_file import CA_FILE
 from app.hosts.lookup import HOSTS_FILE
 from app.hosts.registries import DEFAULT as DEFAULT_DIRECTORY
 from lab.nodes import command
@@ -64,6 +65,7 @@ class HostsOperator:
         self._node.rykte.watch_hosts.stop()
 
         node_tree = _read_tree(self._node_directory)
+        del node_tree[CA_FILE]  # the uninstall leaves it on purpose
         control_tree = _read_tree(self._control_directory)
         token = self._node.rykte.token.removeprefix("Bearer ")
         problems = [f"{path} has the token" for path, (_, text) in node_tree.items() if token in text]
