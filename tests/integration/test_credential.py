@@ -27,6 +27,7 @@ from lab.nodes.upstream import LOGIN, REGISTRY, UPSTREAM_PORT
 from lab.waiting import wait_until
 from tests.integration.doctor_reports import descriptions_of, wait_for_faults, wait_until_healthy
 from tests.integration.key_changes import change_keys
+from tests.integration.plain_entries import entries_without_tls
 from tests.integration.request_recorder import RequestRecorder
 
 RECORDER_PORT = 5999
@@ -130,7 +131,8 @@ def test_each_credential_reaches_only_its_own_host(lab: Lab, has_token: bool) ->
         plain_text = re.sub(r"(?m)^ *(ca|skip_verify) = .*\n", "", hosts_file.read_text())
         hosts_file.write_text(plain_text.replace("https://127.0.0.1", "http://127.0.0.1"))
 
-        node.pull(f"{repository}:v1", login=LOGIN)
+        with entries_without_tls(node):  # the recorder can't pose as the mirror
+            node.pull(f"{repository}:v1", login=LOGIN)
 
     assert node.has_whole(image)
     # `heads` is the text of all request lines and headers that a recorder has seen.
@@ -188,19 +190,19 @@ def test_the_documented_key_change_causes_no_refusal(lab: Lab) -> None:
     assert count_refusals(*nodes) == refusals_before
 
 
-def test_the_doctor_reports_an_outdated_token_until_hosts_toml_is_rewritten(lab: Lab) -> None:
+def test_the_doctor_reports_the_files_of_a_removed_key_until_hosts_toml_is_rewritten(lab: Lab) -> None:
     """`rykte doctor` checks a node, and gives each fault that it finds a name."""
     node = lab.nodes["n1"]
     lab.upstream.push(Image.of("removed-key", 1000, MEBIBYTE), "team/removed-key", "v1")
     lab.nodes["n2"].pull("team/removed-key:v1")
 
     key = introduce_new_key(lab)
-    change_keys(lab, key)  # removes the old key, although hosts.toml still has its token
+    change_keys(lab, key)  # removes the old key, although hosts.toml still has its token and its certificate
 
-    report = wait_for_faults(node.rykte.diagnose, "credential-refused", "mirror-not-asked")
-    (description,) = descriptions_of(report, "credential-refused")
+    report = wait_for_faults(node.rykte.diagnose, "ca-file-unusable", "mirror-not-asked")
+    (description,) = descriptions_of(report, "ca-file-unusable")
     assert "another key" in description
-    # n2 has the image, so a request to the registry shows that the mirror has refused containerd.
+    # n2 has the image, so a request to the registry shows that containerd has not used the mirror.
     requests_to_registry = lab.upstream.requests_during(lambda: node.pull("team/removed-key:v1"))
     assert requests_to_registry != []
 

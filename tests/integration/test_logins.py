@@ -6,8 +6,7 @@ check.
 
 A private registry may answer a check with 401, and fail only behind the login: with 503 for a client that has logged
 in. To see that outage, the mirror needs the pod's secret. So it demands a login itself, and containerd sends it the
-secret, unencrypted but on loopback. It does the same when a pull downloads a manifest, so that the secret earns a
-grant.
+secret, by TLS and on loopback. It does the same when a pull downloads a manifest, so that the secret earns a grant.
 
 In each test, `move_tag` leaves the node `holder` with the *old* image of a tag and the registry with a *new* one,
 and `node` pulls, by default with the right secret `LOGIN`. The old image is right only in an outage, or at the
@@ -44,6 +43,7 @@ from tests.integration.chart_nodes import (
     start_pod,
     try_pull,
 )
+from tests.integration.plain_entries import entries_without_tls
 from tests.integration.scripted import (
     GUEST,
     HOST,
@@ -120,6 +120,13 @@ def sniffing_for_secret(node: Node, login: str) -> Iterator[set[str]]:
                 packet, (interface, *_) = sniffer.recvfrom(_MAX_PACKET_BYTES)
                 if any(encoding in packet for encoding in encodings):
                     interfaces.add(interface)
+
+
+@contextmanager
+def tracing_secret(node: Node, login: str) -> Iterator[set[str]]:
+    """Like `sniffing_for_secret`, but containerd talks to the mirror without TLS, so that a login there shows too."""
+    with entries_without_tls(node), sniffing_for_secret(node, login) as interfaces:
+        yield interfaces
 
 
 # -- which image a pod gets -----------------------------------------------------
@@ -330,7 +337,7 @@ def test_a_pull_gets_its_layers_from_a_peer_if_the_mirror_restarts_after_the_log
                     wait_until_known(*image.digests, holder=holder, at=node)
 
         registry.on_request = restart_mirror_at_the_last_tag_request
-        with sniffing_for_secret(node, LOGIN) as interfaces:
+        with tracing_secret(node, LOGIN) as interfaces:
             outcome = try_pull(node, name)
 
     assert result_by_id[outcome.image_id] == "old"
@@ -339,8 +346,20 @@ def test_a_pull_gets_its_layers_from_a_peer_if_the_mirror_restarts_after_the_log
 
 
 # -- where the secret goes ------------------------------------------------------
-# The registry speaks TLS, and the mirror plain HTTP. So a secret that is readable on the loopback interface `lo` has
-# gone to the node's own mirror. On any other interface, it would be a leak.
+# The registry speaks TLS, and with `tracing_secret`, the mirror plain HTTP. So a secret that is readable on the
+# loopback interface `lo` has gone to the node's own mirror. On any other interface, it would be a leak.
+
+
+def test_with_the_files_of_mirror_add_the_secret_is_readable_nowhere(shared_lab: Lab) -> None:
+    """The next test shows that this pull logs in at the mirror."""
+    node = shared_lab.nodes["node"]
+    with ScriptedRegistry(shared_lab) as registry:
+        name, _ = registry.push("private")
+
+        with sniffing_for_secret(node, LOGIN) as interfaces:
+            assert try_pull(node, name).ok
+
+    assert interfaces == set()
 
 
 def test_a_healthy_pull_shows_its_secret_only_if_it_downloads_a_manifest(shared_lab: Lab) -> None:
@@ -348,9 +367,9 @@ def test_a_healthy_pull_shows_its_secret_only_if_it_downloads_a_manifest(shared_
     with ScriptedRegistry(shared_lab) as registry:
         name, _ = registry.push("private")
 
-        with sniffing_for_secret(node, LOGIN) as at_the_download:
+        with tracing_secret(node, LOGIN) as at_the_download:
             assert try_pull(node, name).ok
-        with sniffing_for_secret(node, LOGIN) as with_the_image:
+        with tracing_secret(node, LOGIN) as with_the_image:
             assert try_pull(node, name).ok
 
     assert at_the_download == {"lo"}
@@ -364,7 +383,7 @@ def test_without_check_with_secret_no_pull_shows_its_secret(shared_lab: Lab) -> 
     node.rykte.options += ("--check-with-secret", "false")
     try:
         shared_lab.start_mirrors()
-        with ScriptedRegistry(shared_lab) as registry, sniffing_for_secret(node, LOGIN) as interfaces:
+        with ScriptedRegistry(shared_lab) as registry, tracing_secret(node, LOGIN) as interfaces:
             name, result_by_id = move_tag(registry, "private", holder, node)
             registry.single_faults |= _ONE_503_FOR_THE_TAG
             outcome = try_pull(node, name)
@@ -417,11 +436,11 @@ def test_no_secret_leaves_without_tls(shared_lab: Lab, release: Release, route: 
     node.rykte.mirror_add("--mirror", mirror_url, "--key-file", shared_lab.key_file, registry="_default")
 
     try:
-        with sniffing_for_secret(node, WRONG) as at_the_node, sniffing_for_secret(holder, WRONG) as at_the_peer:
+        with tracing_secret(node, WRONG) as at_the_node, tracing_secret(holder, WRONG) as at_the_peer:
             with registry:
                 name, _ = move_tag(registry, "basic", holder, node)
                 assert not try_pull(node, name, WRONG).ok
-                with sniffing_for_secret(node, LOGIN) as at_the_download:
+                with tracing_secret(node, LOGIN) as at_the_download:
                     assert try_pull(node, name, LOGIN).ok
             with ScriptedRegistry(shared_lab, certificate=None, port=registry.port) as impostor:
                 assert not try_pull(node, name, WRONG).ok

@@ -19,7 +19,7 @@ from lab.nodes.containerd import Release
 from lab.nodes.holders import wait_until_known, wait_until_served
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
-from lab.nodes.rykte import REGISTRY_PORT
+from lab.nodes.rykte import COMMAND, REGISTRY_PORT
 from lab.nodes.upstream import REGISTRY
 from tests.integration.pushes import push_image
 
@@ -38,7 +38,8 @@ def shared_lab(release: Release) -> Iterator[Lab]:
 def run_boot_script(node: Node, *, mirrors: tuple[Node, Node]) -> None:
     """Run the guide's script, with the lab's directory and addresses."""
     first, second = mirrors
-    script = (ROOT / "examples/boot-from-peers.sh").read_text().replace("https://", "http://")  # the lab has no TLS
+    script = (ROOT / "examples/boot-from-peers.sh").read_text()
+    script = script.replace("https://$registry", "http://$registry")  # the lab's registry has no TLS
     placeholders = {
         "registry.example": REGISTRY,
         "10.0.0.11": first.namespace.address,
@@ -47,7 +48,8 @@ def run_boot_script(node: Node, *, mirrors: tuple[Node, Node]) -> None:
     }
     _print_token, _get_script, boot = shell_blocks(_GUIDE, "Boot a node while all registries are down", placeholders)
     token = first.rykte.token.removeprefix("Bearer ")
-    run("env", f"TOKEN={token}", f"CERTS_DIR={node.containerd.certs_dir}", "sh", "-ec", boot)
+    ca = run(str(COMMAND), "token", "--ca", f"--key-file={first.rykte.key_file}")
+    run("env", f"TOKEN={token}", f"CA={ca}", f"CERTS_DIR={node.containerd.certs_dir}", "sh", "-ec", boot)
 
 
 @pytest.mark.containerd("containerd-2")
@@ -59,7 +61,7 @@ def test_a_blank_node_pulls_through_other_mirrors_until_its_own_runs(shared_lab:
         holder.pull(reference)
         wait_until_served(reference, *image.digests, holder=holder, at=first)
     hosts_toml = blank.containerd.certs_dir / REGISTRY / "hosts.toml"
-    own_mirror = f"http://127.0.0.1:{REGISTRY_PORT}"
+    own_mirror = f"https://127.0.0.1:{REGISTRY_PORT}"
 
     def boot_and_install_mirror() -> list[str]:
         """Return the hosts that containerd then tries."""
