@@ -31,6 +31,7 @@ from lab.nodes.rykte import GOSSIP_PORT, METRICS_PORT, PYTHON, REGISTRY_PORT
 from lab.nodes.upstream import REGISTRY
 from lab.waiting import wait_until, wait_until_equal
 from tests.integration.doctor_reports import descriptions_of, faults_of, wait_for_faults, wait_until_healthy
+from tests.integration.plain_entries import entries_without_tls
 
 #: The user of the chart's pod.
 POD_USER = 65532
@@ -204,7 +205,8 @@ def test_the_doctor_tells_a_wrong_server_from_a_closed_port(
 ) -> None:
     """The hosts.toml files name another address instead of the mirror's. The finding says if a server is there."""
     lab.start_upstream()
-    right_text = (node.containerd.certs_dir / DOCTOR_REGISTRY / "hosts.toml").read_text()
+    with entries_without_tls(node):  # the next test has TLS
+        right_text = (node.containerd.certs_dir / DOCTOR_REGISTRY / "hosts.toml").read_text()
 
     def describes_the_case(descriptions: list[str]) -> bool:
         return len(descriptions) == 1 and ("something else has responded" in descriptions[0]) == has_server
@@ -214,6 +216,19 @@ def test_the_doctor_tells_a_wrong_server_from_a_closed_port(
             "the doctor says how the test pull has ended",
             lambda: descriptions_of(node.rykte.diagnose(), "mirror-not-asked"),
             satisfies=describes_the_case,
+            timeout_s=60,
+        )
+
+
+def test_the_doctor_quotes_the_failed_handshake_with_a_wrong_server(lab: Lab, node: Node) -> None:
+    lab.start_upstream()
+    right_text = (node.containerd.certs_dir / DOCTOR_REGISTRY / "hosts.toml").read_text()
+
+    with hosts_files_replaced(node, right_text.replace(f"127.0.0.1:{REGISTRY_PORT}", REGISTRY)):
+        wait_until(
+            "the doctor says how the test pull has ended",
+            lambda: descriptions_of(node.rykte.diagnose(), "mirror-not-asked"),
+            satisfies=lambda descriptions: "HTTP response to HTTPS client" in "".join(descriptions),
             timeout_s=60,
         )
 
