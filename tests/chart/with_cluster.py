@@ -22,7 +22,7 @@ _KINDS = {
     "batch/v1": ("Job",),
     "rbac.authorization.k8s.io/v1": ("Role", "RoleBinding"),
 }
-_ONLY_THESE_KINDS = {"admissionPolicies.enabled": False, "topology.poolFromAPI": False, "networkPolicy.enabled": False}
+_ONLY_THESE_KINDS = {"topology.poolFromAPI": False, "networkPolicy.enabled": False}
 
 
 def _discovery_documents() -> dict[str, Spec]:

@@ -196,7 +196,7 @@ def test_a_managed_cluster_admits_all_pods_from_install_to_uninstall(
         "affinity.nodeAffinity": {REQUIRED_AFFINITY: {"nodeSelectorTerms": users_terms}},
         "startupTaint.enabled": True,
         "prePull": PRE_PULL,
-        "admissionPolicies.enabled": False,  # they would apply to the other tests too
+        "admissionPolicies.enabled": False,  # the policy would apply to the other tests too
     }
 
     with helm_running(server, "install", "rykte", str(CHART), *set_options(values)):
