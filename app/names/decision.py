@@ -41,7 +41,7 @@ class SecretState(Enum):
     """What the mirror knows about the pod's pull secret."""
 
     #: The mirror may not ask, so the pod counts as one without a secret. It may ask only with `--check-with-secret`
-    #: (the default), and only if containerd reaches it on loopback (no NodePort, proxy, or other node's mirror).
+    #: (the default), and only if containerd reaches it on loopback (not as another node's mirror, for example).
     OFF_LIMITS = auto()
     NOT_ASKED = auto()  # the mirror has not needed it yet
     ABSENT = auto()  # the pod has none, so checks use the credentials in containerd's configuration, as its pull did

@@ -6,14 +6,9 @@
   {{- fail "image.repository is empty, and only a released chart has a default image: build one (docs/start/kubernetes.md#build-the-image) and set its name, such as --set image.repository=registry.example/rykte" -}}
 {{- end -}}
 {{- include "rykte.formChecks" . -}}
-{{- include "rykte.updateChecks" . -}}
-{{- if eq $v.access.kind "nodePort" -}}
-  {{- if semverCompare "<1.34.0-0" $kubernetes -}}
-    {{- fail (printf "access.kind nodePort needs Kubernetes 1.34 (trafficDistribution: PreferSameNode), but this is %s: use hostPort" $kubernetes) -}}
-  {{- end -}}
-  {{- if and $v.networkPolicy.enabled (not $v.networkPolicy.nodeCIDRs) -}}
-    {{- fail "with access.kind nodePort, containerd may use another node's mirror, but the NetworkPolicy would block that: set networkPolicy.nodeCIDRs to the addresses of the nodes, or set networkPolicy.enabled to false" -}}
-  {{- end -}}
+{{- include "rykte.removedValueChecks" . -}}
+{{- if has (toString $v.updateStrategy.maxUnavailable) (list "0" "0%") -}}
+  {{- fail "updateStrategy.maxUnavailable is 0, so no pod could be replaced: increase it" -}}
 {{- end -}}
 {{- if eq $v.access.kind "hostNetwork" -}}
   {{- if eq $v.gossip.engine "serf" -}}
@@ -133,13 +128,22 @@
 {{- end -}}
 {{- end }}
 
-{{- define "rykte.updateChecks" -}}
+{{/*
+Refuses values that only older charts support. `--reuse-values` brings their defaults along, so these must pass, here and in the schema.
+*/}}
+{{- define "rykte.removedValueChecks" -}}
 {{- $v := .Values -}}
-{{- $surges := not (has (toString $v.updateStrategy.maxSurge) (list "0" "0%")) -}}
-{{- if and $surges (ne $v.access.kind "nodePort") -}}
-  {{- fail (printf "updateStrategy.maxSurge %v can't work with access.kind %s, because the new pod would wait for the old pod's port: set maxSurge to 0, or access.kind to nodePort" $v.updateStrategy.maxSurge $v.access.kind) -}}
+{{- $replacements := list -}}
+{{- if eq $v.access.kind "nodePort" -}}
+  {{- $replacements = append $replacements "access.kind=hostPort" -}}
 {{- end -}}
-{{- if and (not $surges) (has (toString $v.updateStrategy.maxUnavailable) (list "0" "0%")) -}}
-  {{- fail "updateStrategy.maxUnavailable and maxSurge are both 0, so no pod could be replaced: increase one of them" -}}
+{{- if not (has (toString ($v.updateStrategy.maxSurge | default 0)) (list "0" "0%")) -}}
+  {{- $replacements = append $replacements "updateStrategy.maxSurge=0" -}}
+{{- end -}}
+{{- if $v.containerd.hosts.mirrorURL -}}
+  {{- $replacements = append $replacements "containerd.hosts.mirrorURL=" -}}
+{{- end -}}
+{{- with $replacements -}}
+  {{- fail (printf "access.kind nodePort, updateStrategy.maxSurge and containerd.hosts.mirrorURL are no longer supported, because containerd must use its own node's mirror: remove them from your values, or add --set %s. If hostPorts don't work in your cluster, set access.kind to hostNetwork. ports.gossip is then a port of the node, so change it if MetalLB runs there, which also uses 7946" (join "," .)) -}}
 {{- end -}}
 {{- end }}

@@ -34,20 +34,3 @@ spec:
     app.kubernetes.io/component: mirror
   ports:
     - {name: metrics, port: {{ .Values.ports.metrics }}, targetPort: metrics}
-{{- if eq .Values.access.kind "nodePort" }}
----
-# containerd uses this Service. It leads to the pod on the same node, or to another pod if that one is not running.
-apiVersion: v1
-kind: Service
-metadata:
-  {{- include "rykte.metadata" (list . "mirror" "-registry") | nindent 2 }}
-spec:
-  type: NodePort
-  ipFamilyPolicy: PreferDualStack
-  trafficDistribution: PreferSameNode
-  selector:
-    {{- include "rykte.selector" . | nindent 4 }}
-    app.kubernetes.io/component: mirror
-  ports:
-    - {name: registry, port: {{ .Values.ports.registry }}, targetPort: registry, nodePort: {{ .Values.access.nodePort }}}
-{{- end }}

@@ -37,8 +37,6 @@ from lab.programs import cache, program
 from lab.waiting import wait_until
 
 _SUBNET_PREFIX = "10.77.0"
-#: The addresses of all hosts on the switch.
-SUBNET = f"{_SUBNET_PREFIX}.0/24"
 _OPERATOR_ADDRESS = f"{_SUBNET_PREFIX}.240"
 _UPSTREAM_ADDRESS = f"{_SUBNET_PREFIX}.250"
 _SYSTEM_ADDRESS = f"{_SUBNET_PREFIX}.251"

@@ -1,6 +1,6 @@
 """Rykte's Helm release in a cluster: installed as users do it, and inspected through its mirrors.
 
-Values are given by their paths, as with Helm's `--set`: `install({"access.kind": "nodePort"})`.
+Values are given by their paths, as with Helm's `--set`: `install({"access.kind": "hostNetwork"})`.
 
 A cluster takes a minute to start, so the tests of a file share one. Each test begins with `ensure_installed` or
 `ensure_uninstalled`, which say what it needs, and cost next to nothing if the release is in that state already.

@@ -30,7 +30,6 @@ SUPPORTED_NODES = {
 }
 
 GKE = yaml.safe_load((CHART / "distributions/gke.yaml").read_text())
-NODE_PORT = {"access.kind": "nodePort", "networkPolicy.nodeCIDRs": ["10.0.0.0/16", "fd00::/64"]}
 #: The content of helm/values-autoscaled.yaml.
 AUTOSCALED = {"access.kind": "hostNetwork", "startupTaint.enabled": True}
 SERF = {"gossip.engine": "serf", "gossip.serf.image.repository": "registry.example/serf"}
@@ -103,8 +102,6 @@ MATRIX: dict[str, tuple[str, dict[str, Any]]] = {
     ),
     "on delete": ("1.25", {"updateStrategy.type": "OnDelete"}),
     "serf": ("1.29", SERF),
-    "node port": ("1.34", NODE_PORT),
-    "surge": ("1.34", {**NODE_PORT, "updateStrategy.maxSurge": "25%"}),
 }
 
 

@@ -21,7 +21,6 @@ NOT_VALUE_NAMES = (
     | {"rykte status", "pulls", "images", "explain"}
     | {"debug", "info", "warning", "error"}
 )
-SPEGELS_NODE_PORTS = {30020, 30021}
 
 
 def table_rows() -> list[tuple[str, str]]:
@@ -68,11 +67,6 @@ def test_helm_refuses_each_group_of_values_that_only_spegel_has_and_names_the_pa
     error = refusal({group: {} for group in foreign_groups})
 
     assert error.count("docs/how-to/from-spegel.md") == len(foreign_groups), error
-
-
-def test_the_default_node_port_is_not_spegels():
-    """Both charts are installed during a migration, and Kubernetes gives a NodePort to only one Service."""
-    assert DEFAULT_VALUES["access"]["nodePort"] not in SPEGELS_NODE_PORTS
 
 
 def test_all_metrics_on_the_page_exist():

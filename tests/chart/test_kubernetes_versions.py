@@ -3,7 +3,7 @@
 import pytest
 
 from lab.kubernetes.helm import refusal
-from tests.chart.matrix import NODE_PORT, SERF
+from tests.chart.matrix import SERF
 
 pytestmark = pytest.mark.helm
 
@@ -31,22 +31,8 @@ def test_a_too_old_version_is_refused_even_with_a_suffix():
     assert "kubeVersion: >=1.25.0-0 which is incompatible with Kubernetes v1.24.17" in error
 
 
-@pytest.mark.parametrize(
-    ("values", "new_enough_versions", "too_old_versions"),
-    [
-        pytest.param(
-            NODE_PORT,
-            ["v1.34.1-gke.100", "v1.34.0+k3s1", "v1.34.0-eks-1"],
-            ["v1.33.9-gke.100", "v1.33.9+k3s1"],
-            id="a node port needs 1.34",
-        ),
-        pytest.param(
-            SERF, ["v1.29.0-eks-1", "v1.29.3+k3s1"], ["v1.28.15-eks-1", "v1.28.9+rke2r1"], id="Serf needs 1.29"
-        ),
-    ],
-)
-def test_values_that_need_a_later_kubernetes_are_refused(values, new_enough_versions, too_old_versions):
-    for version in new_enough_versions:
-        assert refusal(values, version) == "", version
-    for version in too_old_versions:
-        assert "needs Kubernetes 1." in refusal(values, version), version
+def test_serf_is_refused_before_kubernetes_1_29():
+    for version in ("v1.29.0-eks-1", "v1.29.3+k3s1"):
+        assert refusal(SERF, version) == "", version
+    for version in ("v1.28.15-eks-1", "v1.28.9+rke2r1"):
+        assert "needs Kubernetes 1.29" in refusal(SERF, version), version

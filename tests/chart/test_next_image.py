@@ -11,7 +11,7 @@ import pytest
 
 from app.commands.next_image import next_image
 from tests.chart.manifests import Objects, Render, Spec, all_pods, find_object, find_pod_spec, objects_of_kind
-from tests.chart.matrix import NO_INJECTION, NODE_PORT, REQUIRED, SUPPORTED_NODES
+from tests.chart.matrix import NO_INJECTION, REQUIRED, SUPPORTED_NODES
 from tests.chart.with_cluster import render_upgrade
 
 pytestmark = pytest.mark.helm
@@ -60,7 +60,6 @@ def installed_mirrors(render: Render, values: dict[str, Any], status: Spec) -> S
     [
         pytest.param({}, id="a registry"),
         pytest.param(AIR_GAP | {"mirroredRegistries": ["docker.io"]}, id="a registry for Rykte's image"),
-        pytest.param(AIR_GAP | NODE_PORT, id="other nodes' mirrors"),
     ],
 )
 def test_there_is_no_trace_of_the_hooks_if_a_node_can_get_the_image_without_its_mirror(render, values):

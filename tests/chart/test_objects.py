@@ -12,7 +12,7 @@ from tests.chart.manifests import (
     names_of,
     objects_of_kind,
 )
-from tests.chart.matrix import NODE_PORT, REQUIRED, SUPPORTED_NODES
+from tests.chart.matrix import REQUIRED, SUPPORTED_NODES
 
 RELEASE_LABELS = {"app.kubernetes.io/name": "rykte", "app.kubernetes.io/instance": "rykte"}
 
@@ -101,11 +101,9 @@ def test_no_pod_with_the_key_runs_on_a_node_that_the_affinity_locks_out(render):
 
 # -- Services -----------------------------------------------------------------
 
-NODE_PORT_31000 = {**NODE_PORT, "access.nodePort": 31000}
-
 
 def test_the_service_of_the_peers_is_headless_and_includes_pods_that_are_not_ready(render):
-    service = find_object(render(NODE_PORT_31000), "Service", "rykte-peers")["spec"]
+    service = find_object(render(), "Service", "rykte-peers")["spec"]
 
     assert service["clusterIP"] == "None"
     assert service["publishNotReadyAddresses"] is True
@@ -114,19 +112,10 @@ def test_the_service_of_the_peers_is_headless_and_includes_pods_that_are_not_rea
 
 def test_the_service_for_metrics_is_headless(render):
     # Helm can't upgrade an earlier release if this Service has the old name `rykte-metrics`.
-    service = find_object(render(NODE_PORT_31000), "Service", "rykte-monitoring")
+    service = find_object(render(), "Service", "rykte-monitoring")
 
     assert service["spec"]["clusterIP"] == "None"
     assert service["metadata"]["labels"]["rykte/service"] == "metrics"  # a user's own ServiceMonitor may select it
-
-
-def test_the_node_port_prefers_the_mirror_of_its_node_but_can_use_others(render):
-    service = find_object(render(NODE_PORT_31000), "Service", "rykte-registry")["spec"]
-
-    assert service["ports"][0]["nodePort"] == 31000
-    assert service["trafficDistribution"] == "PreferSameNode"
-    assert "internalTrafficPolicy" not in service
-    assert service["ipFamilyPolicy"] == "PreferDualStack"
 
 
 # -- NetworkPolicy ------------------------------------------------------------

@@ -27,10 +27,6 @@ REFUSED = {
         {"containerd.hosts.certsDir": "/etc/containerd/certs.d:/etc/docker/certs.d"},
         "certsDir /etc/containerd/certs.d:/etc/docker/certs.d must be one directory",
     ),
-    "surge in the host's network": (
-        {"access.kind": "hostNetwork", "updateStrategy.maxSurge": 1},
-        "maxSurge 1 can't work with access.kind hostNetwork",
-    ),
     "Serf in the host's network": (
         {"access.kind": "hostNetwork", "gossip.engine": "serf", "gossip.serf.image.repository": "a.test/serf"},
         "serf can't be used with access.kind hostNetwork, .*set gossip.engine to swim",
@@ -39,16 +35,7 @@ REFUSED = {
         {"access.kind": "hostNetwork", "networkPolicy.metricsFrom": [{"podSelector": {}}]},
         "metricsFrom has no effect with access.kind hostNetwork",
     ),
-    "surge with a hostPort": (
-        {"updateStrategy.maxSurge": 1},
-        "maxSurge 1 can't work with access.kind hostPort, .*set maxSurge to 0, or access.kind to nodePort",
-    ),
-    "surge as a share": ({"updateStrategy.maxSurge": "10%"}, "maxSurge 10% can't work with access.kind hostPort"),
-    "an update that replaces no pod": (
-        {"updateStrategy.maxUnavailable": 0},
-        "maxUnavailable and maxSurge are both 0",
-    ),
-    "a nodePort that the NetworkPolicy blocks": ({"access.kind": "nodePort"}, "set networkPolicy.nodeCIDRs"),
+    "an update that replaces no pod": ({"updateStrategy.maxUnavailable": 0}, "maxUnavailable is 0"),
     "two ports with the same number": (
         {"ports.metrics": 7950},
         "ports.registry, ports.metrics and ports.gossip must differ",
@@ -126,8 +113,32 @@ def test_the_error_says_which_values_are_wrong(name):
     assert re.search(message, refusal(values))
 
 
-def test_a_surge_of_zero_percent_counts_as_no_surge():
-    assert refusal({"updateStrategy.maxSurge": "0%"}) == ""
+@pytest.mark.parametrize(
+    ("values", "fix"),
+    [
+        pytest.param({"access.kind": "nodePort"}, "access.kind=hostPort", id="a NodePort"),
+        pytest.param({"updateStrategy.maxSurge": 1}, "updateStrategy.maxSurge=0", id="surge"),
+        pytest.param({"containerd.hosts.mirrorURL": "http://a.test"}, "containerd.hosts.mirrorURL=", id="a proxy"),
+        pytest.param(
+            {"access.kind": "nodePort", "updateStrategy.maxSurge": "10%", "updateStrategy.maxUnavailable": 0},
+            "access.kind=hostPort,updateStrategy.maxSurge=0",
+            id="a NodePort with surge",
+        ),
+    ],
+)
+def test_a_removed_value_is_refused_with_its_replacements(values, fix):
+    error = refusal(values)
+
+    assert f"add --set {fix}. " in error
+    assert re.search("set access.kind to hostNetwork. ports.gossip .* MetalLB", error)
+
+
+@pytest.mark.parametrize("no_surge", [0, "0%"])
+def test_the_defaults_of_removed_values_change_nothing(render, no_surge):
+    """`helm upgrade --reuse-values` passes on the defaults of 0.1.0-rc.5."""
+    old_defaults = {"access.nodePort": 30050, "containerd.hosts.mirrorURL": "", "updateStrategy.maxSurge": no_surge}
+
+    assert render(old_defaults) == render()
 
 
 def test_the_chart_works_without_optional_values():

@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 from lab.kubernetes.cluster import Cluster
-from lab.kubernetes.release import Release
 from tests.e2e.workloads import failures_among, pull, pulling_repeatedly, push_runnable_image
 
 #: In an outage, a new mirror's first pull takes 10 s, so a quick upgrade can end after very few pulls. Each node
@@ -24,14 +23,6 @@ class CrossPulls:
             for image in images:
                 pull(node, image)
             self._images_by_holder[name] = images
-
-    def wait_until_granted(self, rykte: Release) -> None:
-        """Wait until each mirror knows the images of the other nodes, and their grants."""
-        for node in self._cluster.nodes:
-            for holder, images in self._images_by_holder.items():
-                if holder != node:
-                    for image in images:
-                        rykte.wait_until_granted(node, image)
 
     @contextmanager
     def running_without_failure(self) -> Iterator[None]:

@@ -32,7 +32,7 @@ from lab.built_image import build_image
 from lab.docs.blocks import shell_blocks
 from lab.images import TestBlob
 from lab.kubernetes.api import CORE
-from lab.kubernetes.cluster import SUBNET, Cluster
+from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.disk import PLAIN_HTTP_HOSTS_TOML
 from lab.kubernetes.helm import rendered
 from lab.kubernetes.images import hijacking_image, pause_image, program_image
@@ -92,12 +92,6 @@ DEFAULT_VALUES: dict[str, Any] = {}
 LISTED_REGISTRIES: dict[str, Any] = {
     "mirroredRegistries": [f"http://{REGISTRY}", f"https://{VENDOR_REGISTRY}"],
     "log.level": "debug",
-}
-#: containerd reaches the mirror through a Service, and an upgrade starts a node's new mirror before it stops the old.
-NODE_PORT_WITH_SURGE = LISTED_REGISTRIES | {
-    "access.kind": "nodePort",
-    "networkPolicy.nodeCIDRs": [SUBNET],
-    "updateStrategy.maxSurge": 1,
 }
 #: An upgrade that adds this value changes nothing but replaces all mirrors.
 NEW_POD_ANNOTATION = {"podAnnotations": {"round": "2"}}
@@ -755,7 +749,7 @@ def test_a_rolling_upgrade_fails_no_pull(cluster: Cluster, rykte: Release) -> No
 
 def test_mirrors_that_are_turned_off_stay_off_through_an_upgrade(cluster: Cluster, rykte: Release) -> None:
     rykte.ensure_installed(LISTED_REGISTRIES | NEW_POD_ANNOTATION)  # the annotation saves a restart after the last test
-    image = push_data_image(cluster, "off-host-port")
+    image = push_data_image(cluster, "off")
 
     # Without mirrors, each node downloads the layer from the registry.
     rykte.turn_off()
@@ -764,33 +758,21 @@ def test_mirrors_that_are_turned_off_stay_off_through_an_upgrade(cluster: Cluste
     assert cluster.sent_bytes(image.layer) == len(NODES) * len(image.layer.content)
 
     # `turn_off` has bound the DaemonSet to a node that does not exist, and the upgrade must not undo that.
-    rykte.install(NODE_PORT_WITH_SURGE)
+    rykte.install(LISTED_REGISTRIES)
     assert rykte.kubectl("get", "daemonset/rykte", "--output=jsonpath={.spec.template.spec.nodeName}") == "turned-off"
     assert rykte.mirror_pods() == []
 
     rykte.turn_on()
 
 
-def test_an_upgrade_with_surge_fails_no_pull_even_while_the_registry_is_down(cluster: Cluster, rykte: Release) -> None:
-    rykte.ensure_installed(NODE_PORT_WITH_SURGE)
-    old_pods = rykte.mirror_pod_names()
-    cross_pulls = CrossPulls(cluster, "surge")
-    cross_pulls.wait_until_granted(rykte)
-
-    with registry_refusing(cluster, NODES), cross_pulls.running_without_failure():
-        rykte.install(NODE_PORT_WITH_SURGE | NEW_POD_ANNOTATION)
-
-    assert rykte.mirror_pod_names().isdisjoint(old_pods)
-
-
-def test_with_a_node_port_pulls_and_the_uninstall_need_no_running_mirror(
+def test_pulls_and_the_uninstall_need_no_running_mirror(
     cluster: Cluster, rykte: Release, original_certs_dirs: CertsDirs
 ) -> None:
-    rykte.ensure_installed(NODE_PORT_WITH_SURGE | NEW_POD_ANNOTATION)  # the annotation saves a restart here too
+    rykte.ensure_installed(LISTED_REGISTRIES)
 
-    # With a NodePort, the mirror stays in hosts.toml while it is off.
+    # With these values, the mirror stays in hosts.toml while it is off.
     rykte.turn_off()
-    pull(cluster.nodes["n2"], push_runnable_image(cluster, "off-node-port").name)
+    pull(cluster.nodes["n2"], push_runnable_image(cluster, "off-with-blocks").name)
     for name, certs_dir in read_certs_dirs(cluster).items():
         assert certs_dir != original_certs_dirs[name]
 

@@ -149,14 +149,6 @@ def test_two_peers_with_the_same_name_are_reported(node: FakeNode) -> None:
     assert_fault(node, "name-shared", text="n2 is the name of the nodes at 10.0.0.2:5000, 10.0.0.3", about=("n2",))
 
 
-def test_a_mirror_that_has_just_started_may_share_its_name(node: FakeNode) -> None:
-    """In an upgrade with `maxSurge`, a node's old mirror runs until the new one is ready."""
-    node.status["uptime_s"] = 3.0
-    _rename_peer(node, "n3", new_name="n1")
-
-    assert_healthy(node)
-
-
 # -- clocks --
 
 

@@ -233,7 +233,7 @@ def test_a_terminating_pod_is_no_fault_unless_it_stays(
 
 
 @pytest.mark.parametrize(("reason", "code"), [("PodInitializing", ExitCode.OK), ("ImagePullBackOff", ExitCode.FAULT)])
-def test_in_a_surge_update_the_new_pod_decides_and_the_node_is_listed_once(
+def test_beside_an_old_pod_the_new_one_decides_and_the_node_is_listed_once(
     kubectl: FakeKubectl, reason: str, code: ExitCode
 ) -> None:
     new_pod = pending_mirror_pod(1, age_s=NEW_S, name="new", init_containers=[Container("agent-config", waits=reason)])
