@@ -21,9 +21,15 @@ containerd:
   hosts:
     write: false
 access:
-  # Bottlerocket's files lack the mirror's credential. So every client that reaches the registry port can read all images of
-  # the cluster, also private ones. The NetworkPolicy keeps other pods off the port, if the network plugin enforces it, but not
-  # containerd: a pod gets any image whose digest it knows, by writing the mirror's address into the image's name.
+  # Bottlerocket's files can't carry the mirror's credential, so the mirrors work only if they are open. `null` makes the install
+  # fail until you accept that with `--set access.open=true`:
+  #
+  # - Every client that reaches the registry port can read all images of the cluster, also private ones. The NetworkPolicy keeps
+  #   other pods off the port, if the network plugin enforces it, but not containerd: a pod gets any image whose digest it knows,
+  #   by writing the mirror's address into the image's name.
+  # - containerd can't verify the mirror, so a pod or Service that takes its port gets pull secrets, and chooses the node's images.
+  #   Don't add Rykte's CA to `settings.pki`: each node has that CA's key, and could then pose as any registry.
+  #
   # Bottlerocket has no setting for a header. A login in `credentials` is only a fallback for pulls without a secret or a
   # node's token, and a credential in the endpoint's path would appear in the events of any pod whose pull fails.
-  open: true
+  open: null

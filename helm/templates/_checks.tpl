@@ -10,6 +10,10 @@
 {{- if has (toString $v.updateStrategy.maxUnavailable) (list "0" "0%") -}}
   {{- fail "updateStrategy.maxUnavailable is 0, so no pod could be replaced: increase it" -}}
 {{- end -}}
+{{- /* distributions/bottlerocket.yaml removes the default, so that the operator has to decide. */ -}}
+{{- if kindIs "invalid" $v.access.open -}}
+  {{- fail "access.open is not set. On Bottlerocket, containerd can neither send the mirror's token nor verify the mirror, so the mirrors must be open. Then every pod can get each private image of the cluster whose digest it knows, without its pull secret, and a pod or Service that takes the mirror's port gets other pods' pull secrets (SECURITY.md). If you accept that, add --set access.open=true. On other nodes, set it to false" -}}
+{{- end -}}
 {{- if eq $v.access.kind "hostNetwork" -}}
   {{- if eq $v.gossip.engine "serf" -}}
     {{- fail "gossip.engine serf can't be used with access.kind hostNetwork, because every process on the node could use the agent's RPC port and read the gossip key: set gossip.engine to swim, or access.kind to hostPort" -}}

@@ -36,6 +36,8 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     containerd: str
     #: Whether `setup` has a step on the nodes. `files` shows a node after that step.
     needs_node_setup: bool = False
+    #: The values that `setup` names beside the values file, by their paths.
+    values: dict[str, object] = msgspec.field(default_factory=dict)
     #: The promises that Rykte can't keep here: a text for users, by the finding with which `helm test` reports it.
     limits: dict[str, str] = msgspec.field(default_factory=dict)
 

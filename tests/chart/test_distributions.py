@@ -7,7 +7,7 @@ from pathlib import PurePosixPath
 import pytest
 import yaml
 
-from lab.kubernetes.helm import CHART
+from lab.kubernetes.helm import CHART, helm
 from tests.chart.manifests import (
     Render,
     Spec,
@@ -56,6 +56,8 @@ def distribution(request: pytest.FixtureRequest) -> str:
 def pod(render: Render, distribution: str) -> Spec:
     """The mirror pod with the distribution's values file."""
     values = yaml.safe_load((CHART / f"distributions/{distribution}.yaml").read_text())
+    if distribution == "bottlerocket":
+        values["access"]["open"] = True
     return mirror_pod(render(values))
 
 
@@ -98,6 +100,19 @@ def test_the_pod_mounts_the_records_of_the_distributions_kubelet(pod: Spec, dist
 def test_the_pod_is_in_group_0_but_does_not_run_as_root(pod: Spec) -> None:
     assert 0 in pod["securityContext"]["supplementalGroups"]
     assert pod["securityContext"]["runAsNonRoot"]
+
+
+@pytest.mark.helm
+def test_bottlerockets_file_fails_until_the_operator_opens_the_mirrors() -> None:
+    values_file = CHART / "distributions/bottlerocket.yaml"
+    command = ("template", str(CHART), f"--values={values_file}", "--set=image.repository=a.test/rykte")
+
+    refused = helm(*command)
+    accepted = helm(*command, "--set=access.open=true")
+
+    assert refused.returncode != 0
+    assert re.search("every pod can get each private image .* add --set access.open=true", refused.stderr)
+    assert accepted.returncode == 0, accepted.stderr
 
 
 def test_every_values_file_is_tested_and_linked_in_the_table() -> None:

@@ -56,6 +56,7 @@ class Installation(Lab):
         # The chart has a file of values for each distribution that needs any.
         values_file = CHART / f"distributions/{profile_name}.yaml"
         values = yaml.safe_load(values_file.read_text()) if values_file.exists() else {}
+        values |= self.profile.values
         values |= {"image.repository": f"{PUBLIC_REGISTRY}/rykte", "image.tag": "v1"}
         self._objects: list[Spec] = list(filter(None, yaml.load_all(rendered(values), yaml.CSafeLoader)))
 
