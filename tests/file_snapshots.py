@@ -3,6 +3,9 @@
 from pathlib import Path
 from typing import NamedTuple
 
+#: The only file that an uninstall leaves in certs.d. Without it, a hosts.toml that is restored later fails all pulls.
+CA_FILE = "rykte-ca.pem"
+
 
 class FileState(NamedTuple):
     #: None for a directory.

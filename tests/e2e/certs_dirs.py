@@ -1,6 +1,7 @@
 """Snapshots of certs.d, the directory with containerd's hosts.toml files.
 
-The container `watch-hosts` of a mirror's pod adds the mirror to these files. An uninstall must restore them exactly.
+The container `watch-hosts` of a mirror's pod adds the mirror to these files. An uninstall must restore them exactly,
+and may leave only the CA's certificate.
 """
 
 from typing import NamedTuple
@@ -10,6 +11,7 @@ from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.node import Node
 from lab.kubernetes.release import NAMESPACE_PATH
 from lab.waiting import wait_until, wait_until_equal
+from tests.file_snapshots import CA_FILE
 
 
 class Entry(NamedTuple):
@@ -43,6 +45,15 @@ def read_certs_dirs(cluster: Cluster) -> CertsDirs:
     return {name: read_certs_dir(node) for name, node in cluster.nodes.items()}
 
 
+def read_restored_certs_dir(node: Node) -> CertsDir:
+    """Return the entries that must be as before the install once the mirror is gone: all but the CA's certificate."""
+    return {path: entry for path, entry in read_certs_dir(node).items() if path != CA_FILE}
+
+
+def read_restored_certs_dirs(cluster: Cluster) -> CertsDirs:
+    return {name: read_restored_certs_dir(node) for name, node in cluster.nodes.items()}
+
+
 def wait_for_hosts_toml(node: Node, registry: str, timeout_s: float = 30) -> None:
     """Wait until `watch-hosts` has noticed that the node uses this registry, and has written a file for it."""
     wait_until(
@@ -54,11 +65,11 @@ def wait_for_hosts_toml(node: Node, registry: str, timeout_s: float = 30) -> Non
 
 
 def assert_uninstall_left_nothing(cluster: Cluster, original_certs_dirs: CertsDirs) -> None:
-    """Check that certs.d is as before the install, and that the release's namespace has no Secret and no pod."""
+    """Check that certs.d is restored, and that the release's namespace has no Secret and no pod."""
 
     def names_of(resource: str) -> list[str]:
         return [item["metadata"]["name"] for item in cluster.api.items(f"{NAMESPACE_PATH}/{resource}")]
 
-    assert read_certs_dirs(cluster) == original_certs_dirs
+    assert read_restored_certs_dirs(cluster) == original_certs_dirs
     assert names_of("secrets") == []
     wait_until_equal("the pods in the release's namespace", lambda: names_of("pods"), [], timeout_s=60)

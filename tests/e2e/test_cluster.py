@@ -59,8 +59,9 @@ from lab.waiting import wait_until, wait_until_equal
 from tests.e2e.certs_dirs import (
     CertsDirs,
     assert_uninstall_left_nothing,
-    read_certs_dir,
     read_certs_dirs,
+    read_restored_certs_dir,
+    read_restored_certs_dirs,
     wait_for_hosts_toml,
 )
 from tests.e2e.cross_pulls import CrossPulls
@@ -175,7 +176,7 @@ def test_the_start_pages_install_gives_each_node_a_working_mirror(cluster: Clust
     # containerd asks the mirror before the registry.
     for node in cluster.nodes.values():
         hosts_toml = (node.certs_dir / REGISTRY / "hosts.toml").read_text()
-        assert hosts_toml.index("http://127.0.0.1:7950") < hosts_toml.index(f'[host."http://{REGISTRY}"]')
+        assert hosts_toml.index("https://127.0.0.1:7950") < hosts_toml.index(f'[host."http://{REGISTRY}"]')
 
     # The mirrors know each other's zones.
     zones = {member["node"]: member["zone"] for member in rykte.ask_mirror("n1", "members")["members"]}
@@ -773,7 +774,7 @@ def test_pulls_and_the_uninstall_need_no_running_mirror(
     # With these values, the mirror stays in hosts.toml while it is off.
     rykte.turn_off()
     pull(cluster.nodes["n2"], push_runnable_image(cluster, "off-with-blocks").name)
-    for name, certs_dir in read_certs_dirs(cluster).items():
+    for name, certs_dir in read_restored_certs_dirs(cluster).items():
         assert certs_dir != original_certs_dirs[name]
 
     rykte.uninstall()
@@ -798,7 +799,7 @@ def test_the_oldest_helm_can_install_test_and_uninstall_the_chart(
     report = rykte.helm_test(OLDEST_HELM)
     print(report)
     assert "\n2 nodes inspected" in report
-    assert read_certs_dir(cluster.nodes["n3"]) == original_certs_dirs["n3"]
+    assert read_restored_certs_dir(cluster.nodes["n3"]) == original_certs_dirs["n3"]
 
     assert_helm_test_reports_a_bypassed_mirror(cluster, rykte, helm=OLDEST_HELM)
 
@@ -827,7 +828,7 @@ def test_the_chart_works_with_serf_agents_from_install_to_uninstall(
     assert rykte.mirror_pod_names().isdisjoint(old_pods)
 
     rykte.uninstall()
-    assert read_certs_dirs(cluster) == original_certs_dirs
+    assert read_restored_certs_dirs(cluster) == original_certs_dirs
 
 
 def run_uninstall_hook_again(rykte: Release) -> None:
@@ -851,7 +852,7 @@ def test_the_rendered_chart_works_although_kubectl_applies_its_hooks_too(
     assert_doctor_passes_in_each_pod(rykte)
     first_keys = rykte.read_gossip_keys()
     certs_dirs_with_mirror = read_certs_dirs(cluster)
-    assert certs_dirs_with_mirror != original_certs_dirs
+    assert read_restored_certs_dirs(cluster) != original_certs_dirs
 
     # In an upgrade, both hooks run again. They change neither the key nor hosts.toml.
     rykte.kubectl("delete", "jobs", "--selector=app.kubernetes.io/component=key")
@@ -865,7 +866,7 @@ def test_the_rendered_chart_works_although_kubectl_applies_its_hooks_too(
 
     # The steps of docs/start/kubernetes.md#flux-and-argo-cd remove such a release.
     rykte.kubectl("delete", "daemonset/rykte", "--cascade=foreground")
-    assert read_certs_dirs(cluster) == original_certs_dirs
+    assert read_restored_certs_dirs(cluster) == original_certs_dirs
     run_uninstall_hook_again(rykte)
-    assert read_certs_dirs(cluster) == original_certs_dirs
+    assert read_restored_certs_dirs(cluster) == original_certs_dirs
     rykte.kubectl("delete", "--filename=-", "--ignore-not-found", "--wait=false", stdin=upgraded_manifests)

@@ -24,7 +24,7 @@ from app.hosts.exchange import ROUTES_FILE, save_registries
 from lab.kubernetes.helm import rendered
 from lab.nodes.rykte import COMMAND
 from lab.waiting import wait_until
-from tests.file_snapshots import snapshot_files
+from tests.file_snapshots import CA_FILE, FileState, snapshot_files
 
 #: A user and group other than root.
 OTHER_OWNER = 1000
@@ -125,12 +125,18 @@ def add_mirror_and_end_with(signal_number: signal.Signals, certs_dir: Path) -> N
         unshare.wait(60)
 
 
+def assert_only_the_ca_file_is_new(certs_dir: Path, original_files: dict[Path, FileState]) -> None:
+    files = snapshot_files(certs_dir)
+    del files[certs_dir / CA_FILE]
+    assert files == original_files
+
+
 def test_a_pod_that_stops_restores_the_files_of_another_user(other_users_certs_dir: Path) -> None:
     original_files = snapshot_files(other_users_certs_dir)
 
     add_mirror_and_end_with(signal.SIGTERM, other_users_certs_dir)
 
-    assert snapshot_files(other_users_certs_dir) == original_files
+    assert_only_the_ca_file_is_new(other_users_certs_dir, original_files)
 
 
 def test_after_a_kill_the_uninstall_hook_restores_the_files_of_another_user(other_users_certs_dir: Path) -> None:
@@ -141,4 +147,4 @@ def test_after_a_kill_the_uninstall_hook_restores_the_files_of_another_user(othe
     remove_mirror = ["rykte", "mirror", "remove", f"--certs-dir={other_users_certs_dir}"]
     subprocess.run([*prefix_to_run_as(hook), *remove_mirror], check=True)
 
-    assert snapshot_files(other_users_certs_dir) == original_files
+    assert_only_the_ca_file_is_new(other_users_certs_dir, original_files)

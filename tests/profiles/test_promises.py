@@ -17,6 +17,7 @@ import time
 from collections.abc import Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
@@ -33,6 +34,7 @@ from lab.nodes.node import Node
 from lab.nodes.upstream import LOGIN
 from lab.profiles.profile import PROFILES
 from lab.waiting import wait_until, wait_until_equal
+from tests.file_snapshots import CA_FILE, FileState
 from tests.profiles.containers import container_environment
 from tests.profiles.installation import COMPANY_PORT, COMPANY_REGISTRY, PUBLIC_PORT, PUBLIC_REGISTRY, Installation
 
@@ -333,6 +335,18 @@ def assert_helm_test_finds_only_known_shortcomings(cluster: Installation) -> Non
         assert_helm_test_finds_only(cluster, limits)
 
 
+# --- Promise 7: an uninstall restores the nodes' files, and leaves only the CA's certificate
+
+
+def assert_only_the_ca_file_is_new(cluster: Installation, original_files: dict[Path, FileState]) -> None:
+    files = cluster.snapshot_writable_host_paths()
+    certs_dirs = [path for path in original_files if path.parent not in original_files]
+    for certs_dir in certs_dirs:
+        del files[certs_dir / CA_FILE]
+
+    assert files == original_files
+
+
 # --- The test
 
 
@@ -358,12 +372,11 @@ def test_the_promises_hold_from_install_to_uninstall(cluster: Installation) -> N
     # No container has crashed along the way.
     assert [name for name, process in cluster.containers.items() if not process.is_running()] == []
 
-    # Promise 7: an uninstall restores the nodes' files. The pods do that when they stop, so Helm's uninstall hook finds
-    # nothing left to change.
+    # The pods restore the files when they stop, so Helm's uninstall hook finds nothing left to change.
     cluster.stop_pods()
-    assert cluster.snapshot_writable_host_paths() == original_files
+    assert_only_the_ca_file_is_new(cluster, original_files)
     cluster.run_uninstall_hook()
-    assert cluster.snapshot_writable_host_paths() == original_files
+    assert_only_the_ca_file_is_new(cluster, original_files)
 
     # Without Rykte, the node pulls from both registries as before.
     for registry in (PUBLIC_REGISTRY, COMPANY_REGISTRY):
