@@ -241,6 +241,17 @@ class Release:
             field_owners = original["metadata"]["managedFields"]
             self._cluster.api.patch(_DAEMON_SET_PATH, {"metadata": {"managedFields": field_owners}})
 
+    @contextmanager
+    def with_mirror_killed_on(self, node: str) -> Iterator[None]:
+        """Like `without_mirror_on`, but the pod can't clean up, so the node's hosts.toml files still name its port."""
+        path = '{.status.containerStatuses[?(@.name=="watch-hosts")].containerID}'
+        container = self.kubectl("get", "pod", self.ready_pod_on(node).name, f"--output=jsonpath={path}")
+
+        # A stopped process can't handle SIGTERM, so the kubelet kills it at the end of the pod's grace period.
+        self._cluster.nodes[node].ctr("tasks", "kill", "--all", "--signal=SIGSTOP", container.rpartition("/")[2])
+        with self.without_mirror_on(node):
+            yield
+
     # --- The mirrors
 
     def mirror_pods(self) -> list[MirrorPod]:
