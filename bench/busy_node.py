@@ -33,12 +33,11 @@ from statistics import median
 
 import yaml
 
-from bench.gzip_layer import GzipLayer
+from bench.gzip_layer import gzip_image
 from bench.table import ROOT
 from lab.kubernetes.cgroups import delegate
 from lab.nodes.containerd import DEFAULT_RELEASE
 from lab.nodes.herd import sent_bytes
-from lab.nodes.image import Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node, PullFailed
 from lab.nodes.process import Process
@@ -47,8 +46,6 @@ from lab.waiting import wait_until
 
 #: A pull should take at most this many times as long as without a mirror.
 _TARGET_RATIO = 1.5
-#: The sizes of the layers, relative to each other.
-_RELATIVE_LAYER_SIZES = (15, 0.01, 3, 10, 0.01, 0.5, 20, 0.01, 6, 0.1, 5, 0.01)
 #: What the pods of a node with one core may request together, in millicores.
 _ALLOCATABLE_MILLICORES = 940
 #: The first node of a case begins its pull this much earlier than the others.
@@ -186,8 +183,7 @@ def _measure_pulls(lab: Lab, busy: BusyNode, case: Case, megabytes: int, millico
     """Run a case once with a new image, while the busy mirror has this request. With None, use no mirrors."""
     repository = f"app{next(_image_numbers)}"
     reference = f"{repository}:v1"
-    layer_sizes = [int(megabytes * 1e6 * share / sum(_RELATIVE_LAYER_SIZES)) for share in _RELATIVE_LAYER_SIZES]
-    image = Image(tuple(GzipLayer(f"{repository}-{number}", size) for number, size in enumerate(layer_sizes)))
+    image = gzip_image(repository, megabytes)
     lab.upstream.push(image, repository, "v1")
 
     # Give the holders the image. Without mirrors, a holder would be of no use.

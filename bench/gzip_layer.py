@@ -13,7 +13,10 @@ from pathlib import Path
 from typing import ClassVar
 
 from lab.images import OCI_LAYER
-from lab.nodes.image import Layer
+from lab.nodes.image import Image, Layer
+
+#: The sizes of an image's layers, relative to each other.
+_RELATIVE_LAYER_SIZES = (15, 0.01, 3, 10, 0.01, 0.5, 20, 0.01, 6, 0.1, 5, 0.01)
 
 
 @dataclass(frozen=True)
@@ -42,6 +45,12 @@ class GzipLayer(Layer):
     @property
     def _end_of_tar(self) -> bytes:
         return b"".join(Layer(self.seed, file_size=1).chunks())
+
+
+def gzip_image(seed: str, megabytes: int) -> Image:
+    """Return an image of 12 such layers, with this compressed size. Images with different seeds share no layer."""
+    layer_sizes = [int(megabytes * 1e6 * share / sum(_RELATIVE_LAYER_SIZES)) for share in _RELATIVE_LAYER_SIZES]
+    return Image(tuple(GzipLayer(f"{seed}-{number}", size) for number, size in enumerate(layer_sizes)))
 
 
 @cache

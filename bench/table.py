@@ -43,6 +43,9 @@ BENCHMARKS = {
     "busy-node": Benchmark(
         "bench.busy_node", "pulls on a node whose CPUs are full", smallest="--rounds 1 --megabytes 5"
     ),
+    "two-versions": Benchmark(
+        "bench.two_versions", "the same pulls with this checkout and another one", smallest=". --rounds 1 --megabytes 5"
+    ),
     "new-nodes": Benchmark(
         "bench.new_nodes", "the first pod of a node that joins a cluster", smallest="--joins 1", set_up=_CLUSTER
     ),

@@ -6,7 +6,8 @@ For both, Rykte has *claims*, such as "at most 1.25 times the CPU time of Go". T
 Method: two nodes of Rykte run on loopback, with a cluster key, and with their images in OCI layouts. One, the *holder*,
 has the content, and the other gets it by TLS and relays it. The client sends containerd's token in plain HTTP. The
 other servers are a Go file server with the same files, a Go reverse proxy to the holder (`gomirror`), and nginx with
-sendfile. None of these uses TLS. All content is verified and in the page cache before the measurement.
+sendfile. None of these uses TLS, so what containerd's TLS adds is not included. All content is verified and
+in the page cache before the measurement.
 
 The servers are measured in turn, and each round starts with another one. Figures are medians over the rounds with
 quartiles, and ratios are calculated within each round.

@@ -1,8 +1,8 @@
 """The client of `bench.dataplane`, which `client_process.py` starts.
 
 Each *load* is a function that sends one pattern of requests, and returns its figures by name. `python -m
-bench.dataplane.client LOAD JSON` calls one with the arguments in JSON, and prints the figures as JSON. Like
-containerd, it speaks plain HTTP unless a load says otherwise, and `token` is its `Authorization` header.
+bench.dataplane.client LOAD JSON` calls one with the arguments in JSON, and prints the figures as JSON. It
+speaks plain HTTP unless a load says otherwise, as the other servers do, and `token` is its `Authorization` header.
 
 Bodies are never copied into this process: on a TCP socket, `MSG_TRUNC` makes the kernel discard the received data
 (tcp(7)).

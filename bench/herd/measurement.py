@@ -80,14 +80,14 @@ def measure_pulls(lab: Lab, case: Case) -> Result:
 
 def _run_and_observe(lab: Lab, trial: Trial) -> _Observation:
     with trial.distant_or_refusing_registry(), record_traffic_times(trial.nodes) as traffic_times:
-        mirrors_before_s, containerds_before_s = cpu_s_of_mirrors_and_containerds(lab)
+        mirrors_before_s, containerds_before_s = cpu_s_of_mirrors_and_containerds(lab.nodes.values())
         idle_meter = IdleMeter()
 
         began_at = time.time()
         outcomes = trial.run_pulls_and_faults(began_at)
         done_s = time.time() - began_at
 
-        mirrors_after_s, containerds_after_s = cpu_s_of_mirrors_and_containerds(lab)
+        mirrors_after_s, containerds_after_s = cpu_s_of_mirrors_and_containerds(lab.nodes.values())
         return _Observation(
             began_at=began_at,
             done_s=done_s,

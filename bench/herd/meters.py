@@ -1,13 +1,12 @@
 """Reads from /proc when the nodes of a lab receive content, and how much CPU time their programs use."""
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
 from threading import Event, Thread
 
-from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.process import Process
 from lab.process_stat import ProcessStat
@@ -51,10 +50,10 @@ def longest_standstill_s(traffic_times: Sequence[float], *, until: float) -> flo
     return max((later - earlier - _SAMPLE_INTERVAL_S for earlier, later in pairwise(times)), default=0.0)
 
 
-def cpu_s_of_mirrors_and_containerds(lab: Lab) -> tuple[float, float]:
-    """Return the CPU seconds that all mirrors, and that all containerds have used so far."""
-    mirrors_s = sum(_session_cpu_s(node.rykte.process) for node in lab.nodes.values())
-    containerds_s = sum(_session_cpu_s(node.containerd.process) for node in lab.nodes.values())
+def cpu_s_of_mirrors_and_containerds(nodes: Collection[Node]) -> tuple[float, float]:
+    """Return the CPU seconds that the nodes' mirrors, and that their containerds have used so far."""
+    mirrors_s = sum(_session_cpu_s(node.rykte.process) for node in nodes)
+    containerds_s = sum(_session_cpu_s(node.containerd.process) for node in nodes)
     return mirrors_s, containerds_s
 
 
