@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 _LOOPBACK_HOSTS = ("127.0.0.1", "::1", "localhost")
 
 
-class _Subject(NamedTuple):
-    """A CA or a mirror."""
+class _KeyOwner(NamedTuple):
+    """The subject or issuer of a certificate: a CA or a mirror."""
 
     name: "x509.Name"
     private_key: "ec.EllipticCurvePrivateKey"
@@ -49,8 +49,8 @@ def trusted_certificates(keys: Iterable[bytes], node_name: str | None = None) ->
     """
     certificates = []
     for key in keys:
-        cluster = _derive_subject(key, "cluster")
-        authority = _derive_subject(key, f"node {node_name}") if node_name else cluster
+        cluster = _derive_owner(key, "cluster")
+        authority = _derive_owner(key, f"node {node_name}") if node_name else cluster
         certificates.append(_issue(authority, issuer=cluster))
     return "".join(certificates)
 
@@ -62,8 +62,8 @@ def server_context(keys: tuple[bytes, ...], node_name: str, hosts: frozenset[str
     from gevent import ssl
 
     distinct_keys = dict.fromkeys(keys)  # a repeated key would make a loop in the chain
-    authorities = [_derive_subject(key, role) for role in (f"node {node_name}", "cluster") for key in distinct_keys]
-    mirror = _derive_subject(keys[0], f"mirror {node_name}")
+    authorities = [_derive_owner(key, role) for role in (f"node {node_name}", "cluster") for key in distinct_keys]
+    mirror = _derive_owner(keys[0], f"mirror {node_name}")
     chain = [_issue(mirror, issuer=authorities[0], hosts=sorted(hosts.union(_LOOPBACK_HOSTS)))]
     chain += [_issue(authority, issuer=following) for authority, following in pairwise(authorities)]
     private_key = mirror.private_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
@@ -89,7 +89,7 @@ def client_context(trusted: str) -> "SSLContext":
     return context
 
 
-def _derive_subject(key: bytes, role: str) -> _Subject:
+def _derive_owner(key: bytes, role: str) -> _KeyOwner:
     """`role` is `cluster`, `node NAME` or `mirror NAME`."""
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec
@@ -101,10 +101,10 @@ def _derive_subject(key: bytes, role: str) -> _Subject:
     # Each key and node needs a name of its own, since OpenSSL tries only the first CA with the right one.
     kind, _, _ = role.partition(" ")
     name = x509.Name.from_rfc4514_string(f"CN=rykte {kind} {hashlib.sha256(seed).hexdigest()[:16]}")
-    return _Subject(name, private_key)
+    return _KeyOwner(name, private_key)
 
 
-def _issue(subject: _Subject, *, issuer: _Subject, hosts: Collection[str] = ()) -> str:
+def _issue(subject: _KeyOwner, *, issuer: _KeyOwner, hosts: Collection[str] = ()) -> str:
     """Return a certificate in PEM: a server's for these hosts, or without any a CA's."""
     from cryptography import x509
     from cryptography.hazmat.primitives.hashes import SHA256

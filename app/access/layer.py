@@ -18,10 +18,8 @@ from urllib.parse import urlsplit
 
 import structlog
 
-from app.access.access import SERVER_NAME_SUFFIX, Access
-from app.access.client_tls import server_context
+from app.access.access import SERVER_NAME_SUFFIX, Access, ClientHandshake, Handshake, PeerHandshake
 from app.access.headers import FORWARDED_BY, wsgi_key
-from app.access.tls import Handshake, context_for
 from app.net.address import host_port
 from app.telemetry.metrics import Metrics
 from app.wsgi_contract import ADMITTED, PEER_KEY, ResponseBody, WsgiApp
@@ -82,7 +80,7 @@ class AccessLayer:
         # The peer may know us by another address than that of our socket, for example behind NAT. We accept both.
         key = self.access.find_key(hello, [_arrival_address(base_environ), self.own_address()])
         if key is not None:
-            return Handshake(context_for(key, is_server=True), peer_key=key)
+            return PeerHandshake(key)
         if SERVER_NAME_SUFFIX.encode() in hello:
             self.record_refusal("wrong_credential", base_environ["REMOTE_ADDR"])
             return None
@@ -95,7 +93,7 @@ class AccessLayer:
             self._arrival_hosts.add(_arrival_host(base_environ))
         advertised_host = str(urlsplit(f"//{self.own_address()}").hostname)
         hosts = frozenset((advertised_host, *self.reached_at, *self._arrival_hosts))
-        return Handshake(server_context(self.access.keys, self.node_name, hosts), peer_key=None)
+        return ClientHandshake(self.access.keys, self.node_name, hosts)
 
     def login_token(self, client_ip: str, ticket_id: str) -> str:
         """Return the token for a client that has logged in at this node from this address."""

@@ -25,14 +25,6 @@ NOT_AFTER = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 _MAX_CONTEXTS = 32
 
 
-class Handshake(NamedTuple):
-    """How the server responds to a hello."""
-
-    context: "SSLContext"
-    #: The HTTP key that a peer proves to have. None for a client, which sends its token afterwards.
-    peer_key: bytes | None
-
-
 class Credentials(NamedTuple):
     """Both are in PEM."""
 

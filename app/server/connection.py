@@ -30,7 +30,9 @@ from gunicorn.config import Config as GunicornConfig
 from gunicorn.http import errors, wsgi
 from gunicorn.http.parser import RequestParser
 
-from app.access.tls import Handshake
+from app.access.access import Handshake, PeerHandshake
+from app.access.client_tls import server_context
+from app.access.tls import context_for
 from app.net.tls_socket import AnySocket, ClientTlsSocket, HandshakeFailed, TlsSocket, count_missing_bytes
 from app.server.plain_head import SocketAddress, base_environ, parse_plain_head
 from app.source import Interrupted
@@ -154,14 +156,21 @@ class Connection:
                 decline_tls(tcp)
                 return False
 
-            self.client_socket = ClientTlsSocket(tcp) if handshake.peer_key is None else TlsSocket(tcp)
+            if isinstance(handshake, PeerHandshake):
+                context = context_for(handshake.key, is_server=True)
+                self.client_socket = TlsSocket(tcp)
+            else:
+                context = server_context(handshake.keys, handshake.node_name, handshake.hosts)
+                self.client_socket = ClientTlsSocket(tcp)
+
             try:
-                self.client_socket.shake_hands(handshake.context)
+                self.client_socket.shake_hands(context)
             except HandshakeFailed:  # a client trusts another key, or a stranger has copied a peer's server name
                 self.record_refusal("wrong_credential", self.client_address[0])
                 return False
 
-        self._peer_key = handshake.peer_key
+        if isinstance(handshake, PeerHandshake):
+            self._peer_key = handshake.key
         return True
 
     def _serve_next_request(self, parser: RequestParser, read_watcher: Any) -> bool:

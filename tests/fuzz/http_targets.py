@@ -3,13 +3,21 @@
 A *target* passes any bytes to a decoder, and raises an exception only if it finds a bug. Its *seeds* are valid inputs.
 """
 
-import ssl
 from base64 import b64decode, b64encode
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from app.access.access import SERVER_NAME_SUFFIX, Access, bearer_header, client_token, http_key, server_name
+from app.access.access import (
+    SERVER_NAME_SUFFIX,
+    Access,
+    ClientHandshake,
+    PeerHandshake,
+    bearer_header,
+    client_token,
+    http_key,
+    server_name,
+)
 from app.access.layer import AccessLayer
 from app.net.tls_socket import RECORD_BYTES, count_missing_bytes
 from app.oci.key import Digest
@@ -129,11 +137,10 @@ def fuzz_access_layer(data: bytes) -> None:
     handshake = _ACCESS_LAYER.admit_hello(data, _PLAIN_REQUEST.environ())
     if handshake is None:
         assert SERVER_NAME_SUFFIX.encode() in data
-    elif handshake.peer_key is None:
-        assert handshake == _ACCESS_LAYER.admit_hello(b"", _PLAIN_REQUEST.environ()), "a hello has cost a certificate"
-    else:
+    elif isinstance(handshake, PeerHandshake):
         assert _SERVER_NAME in data
-        assert handshake.context.verify_mode == ssl.CERT_REQUIRED
+    else:  # nothing in a hello may change the certificate
+        assert handshake == ClientHandshake((_HTTP_KEY,), "node", frozenset({"10.0.0.1"}))
 
     lines = data.decode("latin-1").split("\n")
     request = _Request(*lines[: len(_Request._fields)])

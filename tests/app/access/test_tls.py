@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from app.access.access import Access, server_name
+from app.access.access import Access, PeerHandshake, server_name
 from app.access.layer import AccessLayer
 from app.access.tls import context_for, credentials_of
 from app.net.address import Address, host_port
@@ -57,7 +57,7 @@ def test_a_hello_may_name_the_advertised_address_or_that_at_which_it_arrives(wan
     layer = AccessLayer(Access([KEY], float), list, Metrics(), float, lambda: "[fd00::2]:7950", "n", is_open=False)
     hello = b"\x16\x03\x01\x01\x00" + server_name(KEY, wanted).encode()
 
-    assert layer.admit_hello(hello, {"SERVER_NAME": arrives_at, "SERVER_PORT": "7950"}).peer_key == KEY
+    assert layer.admit_hello(hello, {"SERVER_NAME": arrives_at, "SERVER_PORT": "7950"}) == PeerHandshake(KEY)
 
 
 def test_a_hello_fits_into_one_packet_and_nothing_else_is_readable(mirror: Mirror) -> None:
