@@ -331,9 +331,9 @@ def test_a_blank_node_boots_from_its_peers_while_all_registries_are_down(cluster
     print_token, _get_script, boot_script = shell_blocks(
         "docs/how-to/autoscaled-clusters.md", "Boot a node while all registries are down", placeholders
     )
-    token = cluster.run_shell(print_token).strip()
+    token, _, certificates = cluster.run_shell(print_token).partition("\n")
     node = cluster.add("seeded", KUBEADM)
-    node.run("env", f"TOKEN={token}", "sh", "-ec", boot_script)
+    node.run("env", f"TOKEN={token}", f"CA={certificates}", "sh", "-ec", boot_script)
 
     with refusing_everybody(cluster.upstream, UPSTREAM_PORT), refusing_everybody(cluster.system, TLS_PORT):
         cluster.run_pod("seeded", "seeded", image.name)
