@@ -722,14 +722,11 @@ def test_a_strict_registrys_image_needs_the_secret_even_on_its_holder(cluster: C
         cluster.run_pod("with-secret", "n1", by_tag, imagePullSecrets=secrets)
         cluster.wait_for_pod("with-secret")
 
-        # containerd does not ask the mirror for a tag of a strict registry, not even for an immutable tag.
-        cluster.run_pod("by-tag", "n1", by_tag)
-        wait_until_pod_lacks_image(cluster, "by-tag")
-        wait_for_pull_error(cluster, "by-tag", NO_CREDENTIALS)
-
-        cluster.run_pod("by-digest", "n1", by_digest)
-        wait_until_pod_lacks_image(cluster, "by-digest")
-        wait_for_pull_error(cluster, "by-digest", r"the cause is unknown \(maybe login")
+        # The tag is immutable, but that does not count in a strict registry.
+        for pod, name in {"by-tag": by_tag, "by-digest": by_digest}.items():
+            cluster.run_pod(pod, "n1", name)
+            wait_until_pod_lacks_image(cluster, pod)
+            wait_for_pull_error(cluster, pod, r"the cause is unknown \(maybe login")
 
 
 # --- Upgrades, and turning the mirrors off
