@@ -126,7 +126,7 @@ def test_the_password_appears_in_no_log_line_and_no_report(tmp_path: Path, major
     ("address", "may_receive_secret"),
     [
         pytest.param(MIRROR_ADDRESS, True, id="the last entry of hosts.toml"),
-        pytest.param("127.0.0.1:30021", False, id="a NodePort"),
+        pytest.param("127.0.0.1:30021", False, id="another port"),
         pytest.param("10.0.0.2:7950", False, id="another node's mirror"),
         pytest.param("", False, id="unknown"),
     ],
