@@ -27,7 +27,7 @@ If a rule allows several connections, we evict the *stalest*: it has gone longes
 For example, a port has room for 1,000 connections, and client A keeps them all busy with admitted requests. A's next
 connection is turned away (rule 5). Each further connection of client B evicts one of A's, until both have 500 (rule 4).
 
-**A flood of hellos.** A handshake takes about 0.4 ms. We accept only one connection each time that the hub polls its
+**A flood of hellos.** A handshake takes less than 1 ms. We accept only one connection each time that the hub polls its
 sockets, so running responses go on between two handshakes. We don't limit their rate, because an attacker's hello looks
 like containerd's: a limit would only make it cheaper to lock containerd out.
 """
@@ -60,7 +60,7 @@ _ADMISSION_TIMEOUT_S = 0.5
 #: We look at this much of that request.
 _MAX_PEEKED_BYTES = 8192
 #: containerd can show its token only after the handshake, and must do so before this many further hellos have come from
-#: its address. We need about 0.5 s for them. The other half of the port is left to the idle connections of the peers.
+#: its address, which takes some tenths of a second. Each costs 80 KB. The other half of the port is left to the peers.
 MAX_ANONYMOUS_WITH_TLS = 500
 
 #: Sending a 503 takes a connection too, so only this many may wait for theirs. Further ones are closed without it.
