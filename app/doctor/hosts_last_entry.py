@@ -3,9 +3,9 @@
 The mirror resolves an image's name, be it a tag or a digest, only once it knows that the registry has failed. But it
 is containerd that talks to the registry. So the file names the mirror a second time, behind the registry:
 
-    [host."http://127.0.0.1:7950"]            the mirror, which serves content
+    [host."https://127.0.0.1:7950"]           the mirror, which serves content
     [host."https://a.test"]                   the registry
-    [host."http://127.0.0.1:7950/last/v2"]    the mirror's *last entry*
+    [host."https://127.0.0.1:7950/last/v2"]   the mirror's *last entry*
 
 containerd asks the hosts in order, so a request at the last entry tells the mirror that the registry has failed.
 """

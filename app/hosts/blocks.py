@@ -7,12 +7,12 @@ two forms, shown here without the tables' options:
 
     server = "https://a.test"                   #rykte# server = "https://a.test"
     # BEGIN rykte: …                            #rykte# [host."https://cache.test"]
-    [host."http://127.0.0.1:7950"]              # BEGIN rykte: …
-    # END rykte                                 server = "http://127.0.0.1:7950"
-    [host."https://cache.test"]                 [host."http://127.0.0.1:7950"]
+    [host."https://127.0.0.1:7950"]             # BEGIN rykte: …
+    # END rykte                                 server = "https://127.0.0.1:7950"
+    [host."https://cache.test"]                 [host."https://127.0.0.1:7950"]
     # BEGIN rykte: …                            # END rykte
     [host."https://a.test"]
-    [host."http://127.0.0.1:7950/last/v2"]
+    [host."https://127.0.0.1:7950/last/v2"]
     # END rykte
 
 The usual form can only add settings. If some of the operator's must not apply, as in the air gap on the right, we

@@ -7,10 +7,10 @@ all other hosts. A request at this *last entry* shows that they have all failed 
 The obstacle is the file's *server*, which is usually the registry itself. containerd asks it after all hosts, so no
 entry can follow it. We therefore repeat the server as an ordinary host. For `a.test`, containerd then asks:
 
-    http://127.0.0.1:7950            the mirror's plain entry
+    https://127.0.0.1:7950           the mirror's plain entry
     https://cache.test               the operator's hosts, if there are any
     https://a.test                   our copy of the server
-    http://127.0.0.1:7950/last/v2    the mirror's last entry
+    https://127.0.0.1:7950/last/v2   the mirror's last entry
     https://a.test                   the server
 
 Some files can't have a last entry, such as a `_default` without `server`. Pulls then fail in an outage.
@@ -19,8 +19,8 @@ A containerd that downloads layers in *chunks* must not get the copy. It takes a
 the first one, and repeats a request after a 503 only at its very last host. With the copy, one stray 503 would fail a
 pull that works without Rykte. So such a node names the mirror once, as its *single entry*:
 
-    http://127.0.0.1:7950/single/v2  the mirror, which knows by this path that no last entry follows
-    https://a.test                   the server
+    https://127.0.0.1:7950/single/v2  the mirror, which knows by this path that no last entry follows
+    https://a.test                    the server
 
 The mirror then learns of an outage only from a pull that has failed, so a pod starts at its second attempt. With
 containerd 1.x, or a registry without TLS, it starts only if the registry drops all packets, or has hung for this tag.

@@ -19,6 +19,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from gevent.pywsgi import WSGIServer
 
+from app.access import client_tls
+from app.access.key_file import read_http_keys
 from app.content.containerd.api import ContainerdApi
 from app.doctor.containerd_files import find_routes
 from app.oci.key import Key, parse_image_name
@@ -145,8 +147,10 @@ class CheckedNode:
         self.node.rykte.add_to_containerd("_default")
 
     def _listen_in_place_of_mirror(self) -> None:
+        keys = tuple(read_http_keys(self.node.rykte.key_file))
+        tls = tls_options(client_tls.server_context(keys, "n1", frozenset()))
         with self.node.namespace.entered():
-            server = WSGIServer(("127.0.0.1", REGISTRY_PORT), self._decline, spawn=1000, log=None)
+            server = WSGIServer(("127.0.0.1", REGISTRY_PORT), self._decline, spawn=1000, log=None, **tls)
             server.start()
         self._cleanup.callback(server.stop, 0)
 
