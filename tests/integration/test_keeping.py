@@ -148,7 +148,7 @@ def test_layers_are_kept_for_peers_until_their_image_is_removed(lab: Lab) -> Non
 
     for node in (n1, n2):
         node.remove(f"kept@{image.digest}")
-    wait_for_findings(n1, [])
+    wait_for_findings(n1, ["registry-down"])  # the last pull has proved that
 
 
 def test_a_shared_layer_stays_until_its_last_image_is_removed(lab: Lab) -> None:
