@@ -28,6 +28,7 @@ import pytest
 
 from app.names.decision import MIN_RETRY_DELAY_S
 from app.outages.health import MIN_OUTAGE_S
+from app.plugin.api import direct_session
 from lab.nodes.containerd import Release
 from lab.nodes.holders import wait_until_known
 from lab.nodes.lab import Lab
@@ -297,7 +298,8 @@ def test_a_pods_error_opens_no_login(shared_lab: Lab, release: Release, login: s
         registry.on_request = end_fault_at_the_first_check
         node.namespace.reset_local(" /login/")
         try:
-            pods_error = try_pull(node, name, login).message
+            with entries_without_tls(node):  # or the filter could not tell the login from other requests
+                pods_error = try_pull(node, name, login).message
         finally:
             node.namespace.restore_connectivity()
         text_with_url = pods_error if is_containerd_1(release) else node.containerd.process.log.read_text()
@@ -305,10 +307,15 @@ def test_a_pods_error_opens_no_login(shared_lab: Lab, release: Release, login: s
 
         tenants_registry.realm = login_url
         tenants_image, _ = tenants_registry.push("public")
-        refusal = try_pull(node, tenants_image, login).message
+        tenants_pull = try_pull(node, tenants_image, login)
+
+        # Since 2.3.9, containerd's destination policy stops that login on its way, so we also send it ourselves.
+        with node.namespace.entered(), direct_session() as session:
+            response = session.get(login_url, timeout=30)
 
     # The mirror has refused the login, and none of its tokens has reached the tenant's registry.
-    assert "401" in refusal
+    assert response.status_code == 401
+    assert not tenants_pull.ok
     authorizations = [request.headers.get("HTTP_AUTHORIZATION") for request in tenants_registry.received]
     assert "rykte" not in str(authorizations)
 
