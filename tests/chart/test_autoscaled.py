@@ -36,8 +36,9 @@ def environment_on_node(container: Spec, node_address: str) -> dict[str, str]:
         value = pod_fields.get(field_path, variable.get("value", ""))
 
         # The kubelet replaces only variables that come earlier in the list.
-        advertised_address = variables.get("RYKTE_ADVERTISE_ADDR", "unknown")
-        variables[variable["name"]] = value.replace("$(RYKTE_ADVERTISE_ADDR)", advertised_address)
+        for name, earlier_value in variables.items():
+            value = value.replace(f"$({name})", earlier_value)
+        variables[variable["name"]] = value
     return variables
 
 
