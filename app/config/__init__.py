@@ -16,6 +16,8 @@ files in this order:
    `addresses.py` asks the kernel for that address.
 4. `conflicts.py` finds values that are valid alone but not together, such as two listeners on one port.
 
+While the node runs, `options_file.py` can change two options.
+
 **Terms.**
 
 | Term | Meaning |

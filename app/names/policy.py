@@ -38,9 +38,9 @@ class Policy(Enum):
         return self in (Policy.STALE, Policy.DEFAULT)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Policies:
-    """The options for names."""
+    """The options for names. `stale` and `shared_prefixes` can change while the node runs (`--options-file`)."""
 
     admission: Admission
     air_gaps: AirGaps

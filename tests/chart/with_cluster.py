@@ -17,7 +17,7 @@ from tests.chart.manifests import Objects, Spec
 
 #: The kinds of the chart, by their API version, if the values turn off the cluster-wide ones.
 _KINDS = {
-    "v1": ("Pod", "Secret", "Service", "ServiceAccount"),
+    "v1": ("ConfigMap", "Pod", "Secret", "Service", "ServiceAccount"),
     "apps/v1": ("DaemonSet",),
     "batch/v1": ("Job",),
     "rbac.authorization.k8s.io/v1": ("Role", "RoleBinding"),

@@ -260,6 +260,10 @@ class Installation(Lab):
             case {"secret": {"defaultMode": mode}}:
                 if not (directory / "keys").exists():
                     shutil.copyfile(self.key_file, directory / "keys").chmod(mode)
+            case {"configMap": {"name": name}}:
+                (config_map,) = (item for item in self._objects if item["metadata"]["name"] == name)
+                for file_name, text in config_map["data"].items():
+                    (directory / file_name).write_text(text)
             case {"emptyDir": _}:
                 directory.chmod(0o777)
                 if volume["name"] == "exchange":

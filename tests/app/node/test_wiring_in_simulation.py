@@ -18,6 +18,8 @@ At each time in `look_times_s`, an operator queries all mirrors, and the outcome
 """
 
 from collections.abc import Mapping
+from dataclasses import replace
+from math import inf
 from typing import Any
 
 import pytest
@@ -38,6 +40,7 @@ from lab.simulation.pulls.scenario import (
     Pull,
     RegistryFault,
     Scenario,
+    Secret,
 )
 from tests.app.node.simulated_nodes import ANY_DISK, SMALL_IMAGE, SMALL_LAYER_BYTES, Simulate
 
@@ -454,3 +457,58 @@ def test_layers_that_a_peer_has_are_dropped_first(simulate: Simulate) -> None:
 
     first_drop = next(line for line in outcome.log if "dropped kept layers" in line)
     assert first_drop.endswith("layers=2")
+
+
+# -- the options file --
+
+SHARE_ALL = "shared-registry = ['*']"
+
+
+def outage_with_options(path, image: Image, *, at_start: str, later: str, later_at_s: float, status=503) -> Scenario:
+    """n0 pulls the image, and the registry fails from 20 s on. At 25 s, a pod without a secret needs it on n1."""
+    path.write_text(at_start)
+    pod = Pull(host=1, image="app", at_s=25, by_tag=True, secret=Secret.NONE, max_failures=6)
+    return Scenario(
+        hosts=[Host(options={"options_file": str(path)})] * 2,
+        images=[image],
+        pulls=[Pull(host=0, image="app", by_tag=True)],
+        broken_pulls=[pod],
+        needs_login=True,
+        registry_faults=[RegistryFault(status, at_s=20, for_s=120)],
+        file_writes=[(later_at_s, str(path), later)],
+        look_times_s=[135],  # the run lasts until then
+    )
+
+
+def test_a_registry_that_is_shared_during_an_outage_opens_at_the_pods_next_attempt(
+    simulate: Simulate, tmp_path
+) -> None:
+    outcome = simulate(outage_with_options(tmp_path / "o", SMALL_IMAGE, at_start="", later=SHARE_ALL, later_at_s=40))
+
+    (pod,) = outcome.broken_pulls
+    assert len(pod.failures) == 1
+    assert pod.is_resolved_by_mirror
+
+
+def test_tags_that_become_stale_during_a_rate_limit_are_resolved(simulate: Simulate, tmp_path) -> None:
+    public = replace(SMALL_IMAGE, owner=Secret.NONE)
+    later = "stale-tags = '.'"
+
+    outcome = simulate(outage_with_options(tmp_path / "o", public, at_start="", later=later, later_at_s=50, status=429))
+
+    (pod,) = outcome.broken_pulls
+    assert 50 < 25 + pod.seconds < 140
+    assert pod.is_resolved_by_mirror
+
+
+@pytest.mark.parametrize(("owner", "starts"), [(Secret.NONE, True), (Secret.RIGHT, False)], ids=["public", "private"])
+def test_a_registry_that_is_no_longer_shared_keeps_only_its_public_images_open(
+    simulate: Simulate, tmp_path, owner: Secret, starts: bool
+) -> None:
+    image = replace(SMALL_IMAGE, owner=owner)
+
+    outcome = simulate(outage_with_options(tmp_path / "o", image, at_start=SHARE_ALL, later="", later_at_s=10))
+
+    (pod,) = outcome.broken_pulls
+    assert (pod.seconds < inf) is starts
+    assert bool(pod.failures) is not starts

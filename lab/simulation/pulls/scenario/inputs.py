@@ -386,6 +386,8 @@ class Scenario:
     lazy_from_s: float = inf
     #: The pulls of pods that a working registry refuses. They have no limits, and must not harm the `pulls`.
     broken_pulls: Sequence[Pull] = ()
+    #: An operator writes files that the mirrors read, such as their `--options-file`: the time, the path and the text.
+    file_writes: Sequence[tuple[float, str, str]] = ()
 
     def image_of(self, event: Pull | Import | Removal) -> Image:
         return self.image_named(event.image)
