@@ -179,19 +179,18 @@ class Trial:
         return self.puller.start_pull(self.reference, PULL_TIMEOUT_S)
 
     def pull_with_interruption(self, interrupt: Callable[[Node], None], *, after_bytes: int) -> Outcome:
-        """Pull the image. When a holder has sent this much of the layer, pause it, call `interrupt(holder)`, go on."""
-        self.break_first_asked_holder("pause", after_bytes)
-        claim_file = self._claim_file("pause", _FIRST_ASKED)
-        paused_signal = claim_file.with_suffix(".reached")  # the interceptor creates this file
-        resume_signal = claim_file.with_suffix(".go")  # and then waits for this one
+        """Pull the image. Pause the holder that sends this offset of the layer, call `interrupt(holder)`, and go on."""
+        # On a busy machine, the puller divides the layer into stripes, so that offset may come from any holder.
+        for holder in self._interceptions:
+            self.break_holder(holder, "pause", after_bytes)
+        claim_files = {holder: self._claim_file("pause", holder.name) for holder in self._interceptions}
+
+        def paused_holders() -> list[Node]:
+            return [holder for holder, file in claim_files.items() if file.with_suffix(".reached").exists()]
 
         pull = self.start_pull()
-        wait_until(f"a holder has sent {after_bytes} bytes", paused_signal.exists, timeout_s=30)
-        interrupt(self._holder_that_claimed(claim_file))
-        resume_signal.touch()
+        wait_until(f"a holder has reached the offset {after_bytes}", paused_holders, timeout_s=30)
+        interrupt(paused_holders()[0])
+        for file in claim_files.values():
+            file.with_suffix(".go").touch()
         return pull.outcome()
-
-    def _holder_that_claimed(self, claim_file: Path) -> Node:
-        # An interceptor signs its claim with the path of its plan, the file from which it reads its faults.
-        plan = Path(claim_file.read_text())
-        return next(holder for holder, interception in self._interceptions.items() if interception.plan == plan)

@@ -22,7 +22,8 @@ These kinds take effect after `value` bytes of the body:
   end      closes the connection
   stall    sends nothing more
   trickle  sends one byte per second
-  pause    creates the file `TOKEN.reached`, and goes on when the test has created `TOKEN.go`
+  pause    creates the file `TOKEN.reached`, and goes on when the test has created `TOKEN.go`. In a range, `value`
+           counts from the start of the blob
   flip     inverts one byte, as a mirror with a wrong copy would
   damage   sends a TLS record that can't be decrypted, as after a fault of the network
 
@@ -152,11 +153,11 @@ class ProxiedConnection:
             raise ConnectionAbortedError
         length = 0 if method == "HEAD" else _content_length(response_head)
         self._client.sendall(_apply_fault_to_head(response_head, fault))
-        self._send_body(_read_body(self._mirror, length), fault)
+        offset = _range_start(response_head) if kind == "pause" else 0
+        self._send_body(_read_body(self._mirror, length), fault, offset)
 
-    def _send_body(self, body: Iterator[bytes], fault: Fault) -> None:
+    def _send_body(self, body: Iterator[bytes], fault: Fault, offset: int) -> None:
         kind = fault["kind"]
-        offset = 0
         for piece in body:
             good_bytes = fault["value"] - offset  # how much of this piece comes before the fault
             offset += len(piece)
@@ -259,6 +260,11 @@ def _content_length(head: bytes) -> int:
         if line.lower().startswith(b"content-length:"):
             return int(line.partition(b":")[2])
     return 0
+
+
+def _range_start(response_head: bytes) -> int:
+    match = re.search(rb"(?im)^content-range: bytes (\d+)-", response_head)
+    return int(match[1]) if match else 0
 
 
 def _read_head(source: socket.socket) -> bytes:
