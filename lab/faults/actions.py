@@ -172,9 +172,7 @@ def damaged_layer(damage: Callable[[Path], None], *, then_restart_mirror: bool =
         damage(file)
 
         if then_restart_mirror:
-            holder.rykte.process.stop()
-            trial.lab.start_mirrors(holder.name)
-            trial.wait_until_puller_knows(holder)
+            trial.restart_mirror(holder)
         return trial.pull()
 
     return action
@@ -226,16 +224,18 @@ def holder_starts_with_wrong_clock(trial: Trial) -> Outcome:
     """
     holder = trial.holders[0]
     trial.make_puller_choose(holder)
-    holder.rykte.process.stop()
     with_wrong_clock = (str(PYTHON), "-P", clock_behind.__file__, str(_CLOCK_BEHIND_S))
-    holder.rykte.process.start(*with_wrong_clock)
-    trial.lab.start_mirrors()  # all of them run, so this only waits until they know each other
-    trial.wait_until_puller_knows(holder)
+    trial.restart_mirror(holder, *with_wrong_clock)
     trial.break_disk(holder, good_bytes=MID_LAYER_OFFSET, how="wrong")
 
     outcome = trial.pull()
 
-    wait_until_equal(f"the damaged blobs of {holder.name}", lambda: holder.rykte.api("status")["store"]["damaged"], 1)
+    # Earlier rows have damaged other blobs, so their number says nothing.
+    def has_logged_damage() -> bool:
+        lines = holder.rykte.process.log.read_text().splitlines()
+        return any("content is damaged" in line and trial.layer in line for line in lines)
+
+    wait_until(f"{holder.name} counts the layer as damaged", has_logged_damage)
     holder.rykte.process.stop()  # the next row needs the right clock
     return outcome
 

@@ -104,6 +104,17 @@ class Trial:
         for interception in self._interceptions.values():
             interception.stop()
 
+    def restart_mirror(self, holder: Node, *launcher: str) -> None:
+        """Restart a holder's mirror, and wait until the puller knows it again. The holder then has no fault."""
+        # An interceptor ends for good if a peer connects while its mirror is away.
+        interception = self._interceptions[holder]
+        interception.stop()
+        holder.rykte.process.stop()
+        holder.rykte.process.start(*launcher)
+        self.lab.start_mirrors()  # all of them run, so this only waits until they know each other
+        interception.start()
+        self.wait_until_puller_knows(holder)
+
     def wait_until_puller_knows(self, holder: Node) -> None:
         """Wait until the puller's mirror knows that this node has the whole image."""
         wait_until_known(*self.image.digests, holder=holder, at=self.puller, timeout_s=15)
