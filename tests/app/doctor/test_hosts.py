@@ -325,6 +325,24 @@ def test_a_credential_that_the_mirror_refuses_is_reported(node: FakeNode, header
     assert_fault(node, "credential-refused", text=text, also=SYMPTOM)
 
 
+@pytest.mark.parametrize(
+    ("address", "gets_token"),
+    [
+        pytest.param(LOOPBACK_ADDRESS, True, id="loopback"),
+        pytest.param(REGISTRY_ADDRESSES["n1"], True, id="this node"),
+        pytest.param(REGISTRY_ADDRESSES["n2"], False, id="another node"),
+    ],
+)
+def test_the_token_goes_in_plain_http_to_no_other_machine(node: FakeNode, address, gets_token: bool) -> None:
+    ip, port = address
+    table = f'[host."http://{ip}:{port}"]\nheader = {{Authorization = "Bearer rykte_{"0" * 64}"}}\n'
+    node.write_hosts_with_last_entry("_default", table)
+
+    node.diagnose()
+
+    assert (address in node.network.got_plain_credential) is gets_token
+
+
 def _run_doctor_in_pod_of_mirror(node: FakeNode) -> None:
     """A pod can't reach the node's loopback address, so let the mirror respond at its address for peers."""
     node.is_doctor_in_pod = True
