@@ -139,11 +139,11 @@ class Patience:
         if self.has_failed(holder) and self.has_run_out:
             return True
 
-        # Give up a holder that is known to be unreachable, or it would delay each layer anew. Keep it only if the
-        # registry is down, or for a short time while the registry's state is unknown.
+        # Give up a holder that is known to be unreachable, or it would delay each layer anew. Keep it only if the pull
+        # has no other source, or for a short time while the registry's state is unknown.
         # Case: `test_unreachable_holders_are_not_awaited_for_each_layer`.
         if health.state(holder.name) is PeerState.UNRESPONSIVE and not is_body_open:
-            if context.registry_has_failed:
+            if context.depends_on_peers:
                 return False
             was_lost_long_ago = health.outage_s(holder.name) >= settings.LOST_HOLDER_TIMEOUT_S
             return was_lost_long_ago or context.check_registry_works()

@@ -77,8 +77,9 @@ class ImageReader:
     def _download(self, query: Query, member: Member) -> bytes | None:
         """Return the body of the member's response, whatever its status. None if there is no response."""
         timeout_s = settings.COMPARISON_TIMEOUT_S
+        path = request_path(query.kind, query.key)
         try:
-            with closing(self.finder.peers.get(member, request_path(query.kind, query.key), {}, timeout_s)) as stream:
+            with closing(self.finder.peers.get(member, path, {}, timeout_s, connect_s=timeout_s)) as stream:
                 return stream.read(MAX_MANIFEST_BYTES, self.finder.clock() + timeout_s)
         except PeerError as error:
             log.debug("peer has not delivered a part of a build", key=str(query.key), reason=str(error))

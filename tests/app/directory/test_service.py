@@ -94,7 +94,7 @@ class Cluster:
             set(self.nodes),
         )
 
-    def post(self, member: Member, path: str, body: bytes, _max_bytes: int) -> bytes:
+    def post(self, member: Member, path: str, body: bytes, _max_bytes: int, **_limits: float) -> bytes:
         """Stand in for the HTTP client of all nodes, and hand the request to the service of `member`."""
         gevent.sleep(0)  # like real I/O, this lets other greenlets run
         self.delivers_requests.wait()
@@ -381,7 +381,7 @@ def test_a_request_before_the_start_is_refused(cluster: Cluster) -> None:
 def test_a_request_that_hits_a_bug_is_logged_and_repeated(cluster: Cluster, holder: Node) -> None:
     bugs = [ZeroDivisionError("bug")]
 
-    def post_with_one_bug(member: Member, path: str, body: bytes, max_bytes: int) -> bytes:
+    def post_with_one_bug(member: Member, path: str, body: bytes, max_bytes: int, **_limits: float) -> bytes:
         if bugs:
             raise bugs.pop()
         return cluster.post(member, path, body, max_bytes)
@@ -400,7 +400,7 @@ def test_a_request_that_hits_a_bug_is_logged_and_repeated(cluster: Cluster, hold
 def test_stop_ends_a_hanging_request(cluster: Cluster) -> None:
     requested_paths = []
 
-    def post_and_hang(_member: Member, path: str, _body: bytes, _max_bytes: int) -> bytes:
+    def post_and_hang(_member: Member, path: str, _body: bytes, _max_bytes: int, **_limits: float) -> bytes:
         requested_paths.append(path)
         Event().wait()
         return b""

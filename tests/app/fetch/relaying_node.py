@@ -36,7 +36,7 @@ from app.pulls.monitor import PullMonitor
 from app.source import Body, Span
 from gossip.membership import Member, MemberState
 from lab.fakes.peers import KEY, Behaviour, FakePeer, fake_peers, members, query_for
-from lab.fakes.permissive import make_admission
+from lab.fakes.permissive import make_admission, make_air_gaps
 from tests.app.pulls.pulling_node import PullingNode
 
 #: For the time limits that a test must not run into, even on a busy machine.
@@ -139,6 +139,7 @@ class RelayingNode(PullingNode):
             finder=self.finder,
             store=self.store,
             registries=self.registries,
+            air_gaps=make_air_gaps(),
             delivery=self.registries,
             rejections=self.rejections,
             peers=self.peers,

@@ -159,6 +159,10 @@ class FakeFetch:
         self.health = PeerHealth(lambda: self.now)
         self._empty_responses = EmptyResponses()
 
+    @property
+    def depends_on_peers(self) -> bool:
+        return self.registry_has_failed
+
     def run(self, content: ContentRequest = LAYER, *, excluded: tuple[str, ...] = ()) -> FallBack | SendEmpty | str:
         """Run one request. Return its last action, or the name of the peer that sends the body well.
 
