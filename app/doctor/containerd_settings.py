@@ -64,6 +64,8 @@ class ContainerdSettings:
     progress_timeout: str = ""
     #: Whether the file makes containerd download a layer in parallel chunks, which it can from 2.1 on.
     uses_chunks: bool = False
+    #: Whether the file exempts the CRI plugin's own pulls from the *destination policy*, which 2.3.9 and 2.4.4 added.
+    exempts_local_pulls: bool = False
 
     @classmethod
     def from_status(cls, status: Mapping[str, Any]) -> Self | None:
@@ -114,6 +116,7 @@ class ContainerdSettings:
                 config_path=_effective_config_path(cri.get("registry", {})),
                 progress_timeout=str(cri.get("image_pull_progress_timeout", "")),
                 pulls_locally=pulls_locally,
+                exempts_local_pulls=cri.get("enforce_local_pull_destination_policy") is False,
                 # Clients such as `ctr` use the transfer service even if the CRI plugin does not.
                 uses_chunks=_has_chunks(transfer) or (pulls_locally and _has_chunks(cri)),
             )
@@ -139,6 +142,15 @@ class ContainerdSettings:
         if 0 < timeout_s < _MIN_PROGRESS_TIMEOUT_S:
             what = f"image_pull_progress_timeout is {self.progress_timeout} in {self.origin}"
             yield Finding("progress-timeout-short", what)
+
+    def judge_destination_policy(self, transfer_exports: Mapping[str, str]) -> Iterator[Finding]:
+        """Yield a finding if containerd may block a registry check, which is a transfer, where it allows the pull."""
+        if self.pulls_locally and self.exempts_local_pulls and transfer_exports.get("destination_policy") == "enforce":
+            what = (
+                f"enforce_local_pull_destination_policy is false in {self.origin}, but containerd runs with"
+                " enforce_destination_policy = true"
+            )
+            yield Finding("checks-blocked", what)
 
 
 def find_certs_dir(config: Config) -> Path:

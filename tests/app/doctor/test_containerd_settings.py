@@ -123,6 +123,36 @@ def test_chunks_count_only_where_containerd_uses_them(
     assert ContainerdSettings.from_file(main_file).uses_chunks is uses_chunks
 
 
+# A registry check is a transfer, which has a destination policy of its own.
+
+_EXEMPTION = "enforce_local_pull_destination_policy = false\n"
+
+
+def test_a_destination_policy_that_is_off_only_for_pulls_is_reported_with_the_setting(node: FakeNode) -> None:
+    node.config_file.write_text(f"version = 3\n[plugins.{NEW}]\ndiscard_unpacked_layers = true\n{_EXEMPTION}")
+    node.containerd.exported_settings = {"destination_policy": "enforce"}
+
+    assert_fault(node, "checks-blocked", text="enforce_destination_policy = true")
+
+
+@pytest.mark.parametrize(
+    ("settings", "transfer_exports"),
+    [
+        pytest.param("use_local_image_pull = true", {"destination_policy": "enforce"}, id="on for both"),
+        pytest.param(_EXEMPTION, {"destination_policy": "enforce"}, id="pulls are transfers too"),
+        pytest.param(f"{_EXEMPTION}use_local_image_pull = true", {"destination_policy": "report-only"}, id="off"),
+        pytest.param(f"{_EXEMPTION}use_local_image_pull = true", {}, id="a containerd without the policy"),
+    ],
+)
+def test_a_destination_policy_that_treats_checks_like_pulls_is_no_fault(
+    tmp_path: Path, settings: str, transfer_exports: dict[str, str]
+) -> None:
+    main_file = tmp_path / "config.toml"
+    main_file.write_text(f"version = 3\n[plugins.{NEW}]\n{settings}")
+
+    assert not list(ContainerdSettings.from_file(main_file).judge_destination_policy(transfer_exports))
+
+
 # While a node waits for another node's download, containerd gets no bytes. A short timeout would cancel such a pull.
 
 
