@@ -7,6 +7,10 @@ the images that nobody seems to pull. So the registry gets the GET of each manif
 - The cluster has resolved the pull's name, as in an outage. It then *opens* that image's manifests for the pull.
 - Docker Hub decides at the HEAD, and counts each GET against its limit of pulls.
 
+Behind a cache, Docker Hub is no exception at first, since the cache may be a Harbor. But if the cache lacks the image
+and the limit is used up, all hosts fail the GET. The last entry then serves it if Docker Hub approves a HEAD of that
+very manifest for anybody. No other host's HEAD counts, because some scanners block only the GET.
+
 A request does not say whose pull it is, so an open manifest is open to the node's other pulls of that repository too.
 They still need the approval of their HEAD. containerd would skip their GET anyway once the first pull has the manifest.
 
@@ -40,6 +44,7 @@ from dataclasses import dataclass, replace
 from app.content.store import ContentStore
 from app.content.values import StoreError
 from app.content.walk import to_manifest
+from app.names.images import ImageChooser
 from app.names.policy import Policies
 from app.names.resolutions import RESOLUTION_TTL_S, ClusterResolution, ClusterResolutions
 from app.oci.entry import Entry
@@ -47,7 +52,7 @@ from app.oci.key import Key
 from app.outages.registries import Registries
 from app.pulls.record import Origin, Pull
 from app.pulls.table import Pulls
-from app.source import Content, Kind, Query, Source
+from app.source import Content, Kind, Query
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +64,7 @@ class ManifestRule:
     store: ContentStore
     pulls: Pulls
     registries: Registries
-    peers: Source
+    images: ImageChooser
     clock: Callable[[], float]
 
     def needs_registry(self, manifest: Key) -> bool:
@@ -67,6 +72,13 @@ class ManifestRule:
         if self.policies.of(manifest).skips_registry or self._resolutions_in_use(manifest):
             return False
         return not self.registries.checker.leads_only_to_docker_hub(manifest)
+
+    def check_approval_by_head(self, manifest: Key) -> bool:
+        """Return whether the mirror may send a manifest whose download all hosts have failed. May wait for a check."""
+        # The plain entry has searched for any other manifest already.
+        if self.policies.of(manifest).is_excluded or not self.needs_registry(manifest):
+            return False
+        return self.images.has_holder(manifest) and self.registries.checker.check_docker_hub_approves(manifest)
 
     def open_children(self, name: Key, content: Content) -> None:
         """If this content of the name's repository is an open index, open the manifests that it lists."""
@@ -110,7 +122,7 @@ class ManifestRule:
         # by now. Ask them, because a peer's Bloom filter can match by mistake, and the pull would then fail for ever.
         # Case: `test_a_retry_does_not_leave_its_manifest_to_a_silent_registry`.
         missing_blobs = (Query(Kind.BLOB, replace(query.key, reference=digest)) for digest, _ in attempt.open_parts())
-        return any(self.peers.find(blob) is None for blob in missing_blobs)
+        return any(self.images.peers.find(blob) is None for blob in missing_blobs)
 
     def needs_search_at_last_entry(self, query: Query) -> bool:
         """Return whether the last entry must search for this manifest, since the plain entry may have declined it."""

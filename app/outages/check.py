@@ -50,6 +50,8 @@ log = structlog.get_logger()
 _OTHER_HOSTS_TIMEOUT_S = 2.0
 #: How long a host may take to say whether an image is public. No pod waits for that.
 _PUBLIC_TIMEOUT_S = 15.0
+#: How long Docker Hub may take to approve a manifest. containerd waits meanwhile, and gives up after 30 s.
+_APPROVAL_TIMEOUT_S = 10.0
 #: In place of a directory: containerd asks the registry in the image's name, over TLS and without further settings.
 _NO_DIRECTORY = ""
 
@@ -198,6 +200,16 @@ class RegistryChecker:
             if result is not CheckResult.LACKS or host == hosts[-1] or self._may_hide(host, image, routes):
                 return host, result
         return None
+
+    def check_docker_hub_approves(self, manifest: Key) -> bool:
+        """Return whether Docker Hub itself is the last host, and approves a HEAD of this digest without a secret."""
+        hosts = self.routes().of(manifest.registry).hosts
+        if canonical_registry(manifest.registry) != "docker.io" or not hosts or not hosts[-1].is_plain:
+            return False
+
+        with gevent.Timeout(_APPROVAL_TIMEOUT_S, exception=False):
+            return self.check_without_secret(manifest, hosts[-1:]) == (hosts[-1], CheckResult.WORKS)
+        return False
 
     def recognize_own_request(self, key: Key, mirror_address: str) -> bool:
         """Return whether this request belongs to our pull of a random name, and note that it has reached the mirror.

@@ -26,6 +26,7 @@ from app.oci.key import Digest
 from app.outages.result import CheckResult
 from app.peers.probe import Hit
 from gossip.membership import Member, MemberState
+from lab.fakes.permissive import make_admission
 from lab.images import TestImage, build_image, build_index
 from tests.app.registry.registry_port import IMAGE, TAG, TOKEN_HEADERS, RegistryPort, parse_challenge
 
@@ -118,6 +119,59 @@ def test_the_mirror_sends_the_manifests_of_docker_hub_after_its_head(make_port: 
     assert pull.resolve(IMAGE.digest).status_code == HEAD_DECLINED
     assert pull.download(IMAGE).data == IMAGE.manifest.content
     assert pull.login_count == 1
+
+
+def _port_behind_cache(make_port: MakePort, **options: Any) -> RegistryPort:
+    port = make_port(**options)
+    port.upstream.is_only_host = False
+    port.store.put_image("docker.io/app:v1", IMAGE)
+    return port
+
+
+@pytest.mark.parametrize(
+    ("registry", "result_of_head", "status"),
+    [
+        pytest.param("docker.io", CheckResult.WORKS, 200, id="Docker Hub's rate limit"),
+        pytest.param("docker.io", CheckResult.DENIES, GET_DECLINED, id="a private image of Docker Hub"),
+        pytest.param("a.test", CheckResult.WORKS, GET_DECLINED, id="a scanner that blocks only the GET"),
+    ],
+)
+def test_a_manifest_that_all_hosts_have_failed_needs_docker_hubs_head(
+    make_port: MakePort, registry: str, result_of_head: CheckResult, status: int
+) -> None:
+    port = _port_behind_cache(make_port)
+    port.upstream.result = result_of_head
+    pull = Pull(port, registry=registry)
+    assert pull.download(IMAGE).status_code == GET_DECLINED
+
+    assert pull.send("GET", f"/last/v2/app/manifests/{IMAGE.digest}").status_code == status
+
+
+def test_docker_hubs_head_approves_only_one_download(make_port: MakePort) -> None:
+    port = _port_behind_cache(make_port)
+    path = f"/last/v2/app/manifests/{IMAGE.digest}"
+    assert Pull(port, registry="docker.io").send("GET", path).data == IMAGE.manifest.content
+
+    port.upstream.result = CheckResult.LACKS
+
+    later_pull = Pull(port, registry="docker.io")
+    assert later_pull.download(IMAGE).status_code == GET_DECLINED
+    assert later_pull.send("GET", path).status_code == GET_DECLINED
+
+
+@pytest.mark.parametrize(
+    ("strict", "manifest"),
+    [pytest.param((), NEW_IMAGE, id="no node has it"), pytest.param(("docker.io/",), IMAGE, id="a strict registry")],
+)
+def test_docker_hub_is_not_asked_for_a_manifest_that_the_mirror_would_not_send(
+    make_port: MakePort, strict: tuple[str, ...], manifest: TestImage
+) -> None:
+    port = _port_behind_cache(make_port, admission=make_admission(strict=strict))
+
+    response = Pull(port, registry="docker.io").send("GET", f"/last/v2/app/manifests/{manifest.digest}")
+
+    assert response.status_code == GET_DECLINED
+    assert not port.upstream.checked
 
 
 @pytest.mark.parametrize("entry", Entry)
