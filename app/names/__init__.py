@@ -33,7 +33,7 @@ Begin with `resolver.py`, whose `resolve` is the whole rule. It uses the other f
 | `policy.py` | what the options mean for the name |
 | `decision.py` | whether the cluster may step in. `request.py` makes the checks that this asks for |
 | `images.py` | which image the cluster has for the name. `builds.py` has the rule of an air gap |
-| `recorder.py` | what became of the request. `resolutions.py` remembers the resolved names |
+| `recorder.py` | what became of the request. `resolutions.py` remembers the resolved names, and `refused.py` others |
 | `withdrawals.py` | what follows on all nodes if the registry has refused the pod's secret |
 | `manifests.py` | who sends the image's manifests, once its name is resolved |
 

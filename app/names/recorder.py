@@ -15,6 +15,7 @@ from app.grants.logins import Logins
 from app.names.decision import TagAction, ends_grant
 from app.names.manifests import ManifestRule
 from app.names.policy import Policy
+from app.names.refused import RefusalCause, RefusedNames
 from app.names.request import NameRequest, SecretSource
 from app.names.resolver import DeclinedName, NameResolver, Reason, ResolvedName
 from app.names.withdrawals import Withdrawals
@@ -42,6 +43,7 @@ _WARNING_BY_REASON: dict[Reason, str] = {
     "no grant": "image refused, since its registry can't approve the pull",
     "old image": "image refused, since it may be an old one",
 }
+_CAUSE_BY_REASON: dict[Reason, RefusalCause] = {"no grant": RefusalCause.NO_GRANT, "old image": RefusalCause.TAG_MOVED}
 
 
 @dataclass(eq=False)
@@ -65,6 +67,7 @@ class NameRecorder:
         #: A pull has stored the image that the registry has given for this tag.
         self.tag_confirmed: Signal[[Key]] = Signal()
 
+        self.refused = RefusedNames(self.resolver.policies, self.clock)
         self._registries = self.resolver.registries
         self._resolutions = self.resolver.resolutions
 
@@ -95,6 +98,7 @@ class NameRecorder:
         if resolved.grantee is not None:
             self.resolver.grants.record_admission(replace(name, reference=digest), resolved.grantee)
 
+        self.refused.record_success(name)
         self._resolutions.record_resolution(name, digest)
         self.manifests.open_children(name, image.found.content)
         self.pulls.record_resolution(name, TagResolution(RESOLVER_BY_ACTION[resolved.action], age_s))
@@ -128,6 +132,9 @@ class NameRecorder:
         message = _WARNING_BY_REASON.get(declined.reason)
         if message is not None:
             log.warning(message, key=str(name), reason=declined.text)
+
+        if request.query.begins_pull and (cause := _CAUSE_BY_REASON.get(declined.reason)):
+            self.refused.record_refusal(name, cause)
 
         # A registry's 5xx hides our hint from the pod, so the list of pulls has to say it.
         if declined.would_be is not None:
@@ -163,6 +170,7 @@ class NameRecorder:
     def record_image(self, name: Key, image: Image) -> None:
         """Call this when containerd has created or changed the record of this name. May block briefly."""
         self.used.record_use(name.registry)
+        self.refused.record_success(name)
         self.resolver.grants.record_image(name, image)
         self.logins.record_image(name, image)
         if isinstance(name.reference, Digest):

@@ -124,6 +124,11 @@ class Registries:
                 errors[registry] = report.error
         return errors
 
+    def hanging(self) -> list[str]:
+        """Return the registries that are down, and let each pull wait for a timeout."""
+        reports = {name: health.outage_report(self.clock()) for name, health in self._health_by_registry.items()}
+        return sorted(name for name, report in reports.items() if report and report.result is CheckResult.SILENT)
+
     # -- what pulls have shown --
 
     def record_pull(self, name: Key, began_at: float) -> None:

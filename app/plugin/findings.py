@@ -76,10 +76,14 @@ def advice_blocks(finding: FindingInfo) -> Iterator[Block]:
     yield Paragraph(f"Fix: {finding.fix}", indent=2)
 
 
+def describe_outage(outage: Outage) -> str:
+    return f"outage: {outage.registry} is down for {counted(outage.nodes, 'node')}"
+
+
 def outage_blocks(outages: Sequence[Outage]) -> Iterator[Block]:
     for outage in outages:
         if outage.has_worked:
-            yield Paragraph(f"outage: {outage.registry} is down for {counted(outage.nodes, 'node')}", "bold yellow")
+            yield Paragraph(describe_outage(outage), "bold yellow")
 
     # A registry that has never worked may be a typing error. Such names share a line, or they could bury a real outage.
     unproven = [outage.registry for outage in outages if not outage.has_worked]

@@ -246,6 +246,7 @@ def _metrics_with_samples() -> Metrics:
     metrics.doctor_findings.labels("")
     metrics.register_node_info(lambda: ("", "", ""))
     metrics.register_registry_states(lambda: {"": "up"})
+    metrics.register_refused_pulls(lambda: {("", ""): 1})
     metrics.register_gossip_refusals(lambda: {"": 0})
     metrics.register_member_counts(lambda: [("", 0)])
     metrics.register_filter_statistics(lambda: ([], []))

@@ -14,6 +14,7 @@ def exported_metrics() -> dict[str, set[str]]:
     metrics.register_gossip_refusals(lambda: {"foreign": 1})
     metrics.register_node_info(lambda: ("n1", "", "1"))
     metrics.register_registry_states(lambda: {"docker.io": "up"})
+    metrics.register_refused_pulls(lambda: {("docker.io", "no_grant"): 1})
 
     # A metric with labels has no sample until it is used with some values. The labels' own names will do for that.
     for metric in vars(metrics).values():

@@ -13,6 +13,7 @@ from app.admin.documents import (
     Gossip,
     GossipMember,
     MemberList,
+    RefusedPulls,
     Status,
     Store,
     Traffic,
@@ -28,6 +29,7 @@ from app.doctor.diagnosis import Diagnosis
 from app.herd.herd import HerdService
 from app.hosts.air_gaps import AirGaps
 from app.local.verifier import Verifier
+from app.names.refused import RefusedNames
 from app.net.address import host_port
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key
@@ -59,6 +61,7 @@ class NodeStatus:
     verifier: Verifier
     keys: KeyFile
     registries: Registries
+    refused: RefusedNames
     air_gaps: AirGaps
     herd: HerdService
     #: Returns the doctor's latest diagnosis. It is a function, because the doctor needs this object and is built later.
@@ -108,6 +111,11 @@ class NodeStatus:
     def registries_in(self, state: str) -> list[str]:
         """Return the registries that are `up`, `down` or `unreachable`; see `Registries.summary`."""
         return [name for name, its_state in self.registries.summary().items() if its_state == state]
+
+    def refused_pulls(self) -> list[RefusedPulls]:
+        """Peers may see these, since they name no tag, and an excluded name is never refused by the cluster."""
+        counts = sorted(self.refused.count_by_repository().items())
+        return [RefusedPulls(each.registry, each.repository, each.cause.value, pulls=count) for each, count in counts]
 
     def may_name(self, key: Key, *, to_peer: bool) -> bool:
         """Return whether we may name this image to a peer, or else to a client on this node.
@@ -202,9 +210,17 @@ class NodeStatus:
         """Register the metrics that are computed from the components at each scrape."""
         self.metrics.register_member_counts(self.members_by_state)
         self.metrics.register_registry_states(self.registries.summary)
+        self.metrics.register_refused_pulls(self._count_refused_pulls)
         self.metrics.register_node_info(self._node_info_labels)
         self.metrics.register_gossip_refusals(lambda: self.membership.refused)
         self.metrics.damaged_blobs.set_function(self.store.count_quarantined)
+
+    def _count_refused_pulls(self) -> Counter[tuple[str, str]]:
+        """Return the number of pulls by registry and cause."""
+        counts: Counter[tuple[str, str]] = Counter()
+        for refused in self.refused_pulls():
+            counts[refused.registry, refused.cause] += refused.pulls
+        return counts
 
     def _node_info_labels(self) -> tuple[str, str, str]:
         """Return the node's name, zone and version. The zone is empty until the gossip has started."""

@@ -172,7 +172,8 @@ def _report_and_exit(
     diagnoses = [_excuse_past_restarts(diagnosis) for diagnosis in diagnoses]
     responding_count = _count_responding_nodes(diagnoses)
     if responding_count >= expected_count:
-        code = exit_code(diagnoses)
+        # Refused pulls are no fault of the release, and its rollback would restart all mirrors in an outage.
+        code = exit_code([replace(diagnosis, refused=[]) for diagnosis in diagnoses])
         blocks = list(cluster_report(diagnoses))
     else:
         # The error takes the place of the report's last line, which might call the mirrors healthy.

@@ -6,11 +6,12 @@ inspected, and a conclusion. They say "healthy" only if nothing was found and no
 
 from collections.abc import Iterator, Sequence
 
-from app.admin.documents import DiagnosisInfo, NodeState, Outage
+from app.admin.documents import DiagnosisInfo, NodeState
 from app.doctor.diagnosis import Diagnosis, Finding, Severity, join_names
 from app.plugin.api import ApiError
 from app.plugin.container_faults import CONTAINER_FAULTS
-from app.plugin.findings import NodeFinding, advice_blocks, finding_blocks, group_by_fault, outage_blocks
+from app.plugin.doctor.outages import outage_report
+from app.plugin.findings import NodeFinding, advice_blocks, finding_blocks, group_by_fault
 from app.plugin.outcome import ExitCode
 from app.plugin.terminal import Block, Paragraph
 from app.plugin.wording import counted
@@ -36,23 +37,23 @@ def unreachable_diagnosis(error: ApiError, found_without_mirror: Diagnosis) -> D
 
 def exit_code(diagnoses: Sequence[DiagnosisInfo]) -> ExitCode:
     severities = {finding.severity for diagnosis in diagnoses for finding in diagnosis.findings}
+    has_refused_pulls = any(diagnosis.refused for diagnosis in diagnoses)
     return ExitCode.of(
-        has_fault=any(severity != Severity.NOTICE for severity in severities),
+        has_fault=has_refused_pulls or any(severity != Severity.NOTICE for severity in severities),
         is_incomplete=any(diagnosis.skipped for diagnosis in diagnoses),
     )
 
 
 def node_report(diagnosis: DiagnosisInfo) -> Iterator[Block]:
-    outages = _merge_outages([diagnosis])
-    yield from outage_blocks(outages)
+    yield from outage_report([diagnosis])
     yield from finding_blocks(diagnosis.findings)
     yield from _own_skipped_blocks(diagnosis)
 
-    if diagnosis.findings:
+    if diagnosis.findings or diagnosis.refused:
         return
     if not diagnosis.skipped:
         yield Paragraph(f"the mirror is healthy{_SEE_EVENTS}", "green")
-    elif outages:
+    elif diagnosis.outages or diagnosis.unreachable:
         yield Paragraph("nothing else was found")
     else:
         yield Paragraph("nothing wrong was found")
@@ -73,7 +74,7 @@ def cluster_report(diagnoses: Sequence[DiagnosisInfo], air_gap: DiagnosisInfo | 
 
 def cluster_findings(diagnoses: Sequence[DiagnosisInfo]) -> Iterator[Block]:
     """Yield the report without its conclusion. It shows each fault once, with the nodes that have it."""
-    yield from outage_blocks(_merge_outages(diagnoses))
+    yield from outage_report(diagnoses)
 
     findings = []
     for diagnosis in diagnoses:
@@ -114,10 +115,6 @@ def _skipped_topic_blocks(diagnoses: Sequence[DiagnosisInfo]) -> Iterator[Block]
 
     for topic, nodes in nodes_by_topic.items():
         yield Paragraph(f"not inspected: {topic}: {join_names(nodes)}: {first_reasons[topic]}")
-
-
-def _merge_outages(diagnoses: Sequence[DiagnosisInfo]) -> list[Outage]:
-    return Outage.merge((diagnosis.outages, diagnosis.unreachable) for diagnosis in diagnoses)
 
 
 def _is_from_kubernetes(diagnosis: DiagnosisInfo) -> bool:

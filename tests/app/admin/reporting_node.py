@@ -77,7 +77,8 @@ class ReportingNode:
             verifier=SimpleNamespace(round_progress=(3, 7)),  # three of seven blobs are verified
             metrics=self.metrics,
             diagnosis=lambda: self.diagnosis,
-            registries=SimpleNamespace(summary=lambda: self.registry_states, errors=dict),
+            registries=SimpleNamespace(summary=lambda: self.registry_states, errors=dict, hanging=list),
+            refused=SimpleNamespace(count_by_repository=dict),
             air_gaps=make_air_gaps(),
             herd=SimpleNamespace(status=lambda: {"parents": ["node-2"], "children": []}),
         )

@@ -175,6 +175,46 @@ def test_an_outage_shows_in_the_status_the_doctor_and_the_metrics(simulate: Simu
     assert sum_of_metric(inspection, "probes_total", result="hit") > 0  # by asking n0
 
 
+@pytest.mark.parametrize(("status", "hanging"), [(503, []), (None, [registry.NAME])], ids=["503", "no response"])
+def test_a_refused_pull_shows_in_the_doctor_and_the_metrics(
+    simulate: Simulate, status: int | None, hanging: list[str]
+) -> None:
+    without_grant = Pull(host=1, image="app", at_s=3, by_tag=True, secret=Secret.WRONG)
+    scenario = Scenario(
+        [Host()] * 2,
+        [SMALL_IMAGE],
+        [Pull(host=0, image="app", by_tag=True)],
+        broken_pulls=[without_grant],
+        needs_login=True,
+        registry_faults=[RegistryFault(status=status, at_s=2, for_s=100)],
+        look_times_s=[80],
+    )
+
+    inspection = simulate(scenario).mirror_views[80, "n1"]
+
+    refused = {"registry": registry.NAME, "repository": "app", "cause": "no_grant", "pulls": 1}
+    assert inspection["doctor"]["refused"] == [refused]
+    assert inspection["doctor"]["hanging"] == hanging
+    assert sum_of_metric(inspection, "refused_pulls", registry=registry.NAME, cause="no_grant") == 1
+
+
+def test_a_tag_whose_new_image_is_gone_shows_as_refused(simulate: Simulate) -> None:
+    images = [SMALL_IMAGE, Image("new", layers=[1000], pushed_to="app", pushed_at_s=5)]
+    scenario = Scenario(
+        [Host()] * 3,
+        images,
+        [Pull(host=0, image="app", by_tag=True), Pull(host=1, image="new", at_s=6, by_tag=True)],
+        broken_pulls=[Pull(host=2, image="new", at_s=25, by_tag=True)],
+        faults=[Fault(Mishap.RESTART, at_s=15, for_s=40, host=1)],
+        registry_faults=[RegistryFault(status=503, at_s=20, for_s=40)],
+        look_times_s=[45],
+    )
+
+    inspection = simulate(scenario).mirror_views[45, "n2"]
+
+    assert sum_of_metric(inspection, "refused_pulls", cause="tag_moved") == 1
+
+
 def test_a_blocked_registry_is_down_if_a_stored_image_came_from_there(simulate: Simulate) -> None:
     """A registry that never responds may only be a mistyped name.
 

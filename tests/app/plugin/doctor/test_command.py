@@ -216,6 +216,62 @@ def test_a_real_outage_comes_before_invented_registries_and_blames_no_node(mirro
     assert of_first_mirror.stdout.startswith("outage: z.test is down")
 
 
+def _refused(repository: str, cause: str = "no_grant", *, pulls: int = 1, registry: str = "z.test") -> dict[str, Any]:
+    return {"registry": registry, "repository": repository, "cause": cause, "pulls": pulls}
+
+
+def test_the_first_line_counts_the_refused_pulls_of_all_nodes(mirrors: list[StubApi]) -> None:
+    mirrors[0].respond_with(_diagnosis("n1") | {"outages": ["a.test", "z.test"], "refused": [_refused("shop/web")]})
+    refused = [_refused("shop/web", pulls=2), _refused("shop/api"), _refused("shop/db", "tag_moved")]
+    mirrors[1].respond_with(_diagnosis("n2") | {"outages": ["a.test", "z.test"], "refused": refused})
+    mirrors[2].respond_with(_diagnosis("n3") | {"outages": ["a.test"]})
+
+    first_line, fix_for_grants, fix_for_tags, *_ = _run_doctor_by_dns(mirrors).stdout.splitlines()
+
+    assert first_line == (
+        "outage: z.test is down for 2 nodes, and 5 pulls were refused: shop/api, shop/web (no grant; sharedRegistries"
+        " opens them); shop/db (the tag's new image is on no running node; staleTags opens them)"
+    )
+    assert "add z.test/shop/api, z.test/shop/web to sharedRegistries" in fix_for_grants
+    assert "staleTags (--stale-tags) match z.test/shop/db" in fix_for_tags
+
+
+def test_refused_pulls_fail_the_doctor_but_not_the_test_of_a_release(mirrors: list[StubApi]) -> None:
+    _make_healthy(mirrors)
+    mirrors[0].respond_with(_diagnosis("n1") | {"outages": ["z.test"], "refused": [_refused("shop/web")]})
+
+    of_first_mirror = _run_doctor("--api", mirrors[0].url)
+
+    assert of_first_mirror.stdout.startswith("outage: z.test is down for 1 node, and 1 pull was refused: shop/web")
+    assert "healthy" not in of_first_mirror.stdout
+    assert of_first_mirror.exit_code == ExitCode.FAULT
+    assert _run_doctor_by_dns(mirrors).exit_code == ExitCode.OK
+
+
+@pytest.mark.parametrize(
+    ("refused", "text"),
+    [
+        pytest.param([_refused("web")], "z.test has failed, and 1 pull was refused", id="the registry is not down"),
+        pytest.param([_refused("web", "later_cause")], "web (later_cause)", id="a later version's cause"),
+        pytest.param([_refused(f"app{n}") for n in range(200)], "add all of z.test to", id="many repositories"),
+    ],
+)
+def test_odd_refusals_are_shown_too(stub_api: StubApi, refused: list[dict[str, Any]], text: str) -> None:
+    stub_api.respond_with(_diagnosis("n1") | {"refused": refused})
+
+    assert text in _run_doctor("--api", stub_api.url).stdout
+
+
+def test_only_a_registry_that_hangs_gets_the_advice_to_pull_in_parallel(stub_api: StubApi) -> None:
+    stub_api.respond_with(_diagnosis("n1") | {"outages": ["a.test", "z.test"], "hanging": ["a.test"]})
+
+    hanging_line, advice, failing_line, _conclusion = _run_doctor("--api", stub_api.url).stdout.splitlines()
+
+    assert hanging_line == "outage: a.test is down for 1 node"
+    assert "`serializeImagePulls: false`" in advice
+    assert failing_line == "outage: z.test is down for 1 node"
+
+
 def test_many_addresses_give_a_warning_that_dns_may_leave_out_nodes(
     mirrors: list[StubApi], monkeypatch: pytest.MonkeyPatch
 ) -> None:
