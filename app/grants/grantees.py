@@ -5,8 +5,8 @@ from enum import StrEnum
 from typing import NewType, TypeGuard
 
 from app.content.values import PullSecret
-from app.hosts.kubelet import hash_secret
 from app.oci.key import Key
+from app.oci.secret_hash import hash_secret
 
 
 class Pods(StrEnum):

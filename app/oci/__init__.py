@@ -4,8 +4,9 @@ A name reaches the mirror as text: in a request, in containerd's list of images,
 that text into a `Key` once, so that other packages can trust it. `admission.py` then applies the operator's options,
 which say whether the content of that key may be served.
 
-The other three files are independent of these. `media_types.py` lists the types of manifests, `platform.py` reads the
+The other files are independent of these. `media_types.py` lists the types of manifests, `platform.py` reads the
 platforms of an index, and `entry.py` tells apart the places at which containerd's hosts.toml names the mirror.
+`secret_hash.py` names a pull secret without revealing it.
 
 | Term | Meaning, for the image `docker.io/library/redis:7` |
 | --- | --- |

@@ -12,9 +12,10 @@ import pytest
 from app.content.values import PullSecret
 from app.grants.grantees import EVERYBODY, NODE, grantee_of
 from app.hosts.exchange import GRANTS_FILE
-from app.hosts.kubelet import KubeletGrant, hash_secret
+from app.hosts.kubelet import KubeletGrant
 from app.oci.admission import Admission
 from app.oci.key import Key
+from app.oci.secret_hash import hash_secret
 from lab.fakes.permissive import make_admission
 from lab.images import build_image, build_index
 from tests.app.grants.granting_cluster import (

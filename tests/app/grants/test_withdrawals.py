@@ -9,9 +9,10 @@ import pytest
 
 from app.content.values import PullSecret
 from app.grants.grantees import EVERYBODY, NODE, grantee_of
-from app.hosts.kubelet import KubeletGrant, hash_secret
+from app.hosts.kubelet import KubeletGrant
 from app.names.withdrawals import TOPIC
 from app.oci.key import Key, parse_image_name
+from app.oci.secret_hash import hash_secret
 from app.outages.result import CheckReport, CheckResult
 from lab.images import TestImage
 from tests.app.grants.granting_cluster import (

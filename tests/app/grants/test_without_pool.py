@@ -9,7 +9,8 @@ import pytest
 
 from app.content.values import PullSecret
 from app.grants.grantees import EVERYBODY, NODE, grantee_of
-from app.hosts.kubelet import KubeletGrant, hash_secret
+from app.hosts.kubelet import KubeletGrant
+from app.oci.secret_hash import hash_secret
 from tests.app.grants.granting_cluster import IMAGE, POLL_S, REPOSITORY, GrantingCluster, GrantingNode, key_of
 from tests.app.outages.fake_containerd import Reply
 
