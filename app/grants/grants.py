@@ -142,6 +142,19 @@ class Grants:
             return grantee
         return self.find_at_peers(image, grantees)
 
+    def find_for_new_node(self, image: Key, grantees: Sequence[Grantee]) -> Grantee | None:
+        """Like `find` on a node of this pool and login that has no images, and to which this node is a peer."""
+        if not self.is_advertised(image):
+            return None
+
+        offered = self.own_grantees(image)
+        has_shared_login = self.pool == "" and not self._known_logins(image).isdisjoint(self._covering_logins(image))
+        if not self.pool and not has_shared_login:
+            offered -= {NODE}
+        return next((grantee for grantee in grantees if grantee in offered), None) or self.find_at_peers(
+            image, grantees
+        )
+
     def find_at_peers(self, image: Key, grantees: Sequence[Grantee]) -> Grantee | None:
         """Like `find`, but without this node's own grants."""
         if not self.is_advertised(image):
@@ -224,6 +237,11 @@ class Grants:
     def images_without_grant(self) -> list[Key]:
         """Return the images that this node shares, and for which it has no grant. A peer may have one."""
         return [image for image in self._own_images() if self.is_advertised(image) and not self.own_grantees(image)]
+
+    def images_only_for_secrets(self) -> list[Key]:
+        """Return the images that this node shares, and for which all its grants are those of pull secrets."""
+        images = filter(self.is_advertised, self._own_images())
+        return [image for image in images if (grantees := self.own_grantees(image)) and all(map(is_secret, grantees))]
 
     def images_closed_to_other_nodes(self) -> list[Key]:
         """Return the images that all pods of this node may have, but those of an equal node not, for lack of a pool."""

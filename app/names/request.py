@@ -1,16 +1,19 @@
 """A client's request for a name, and all that the mirror finds out for it from the registry and from the client."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
 import gevent
 
 from app.content.values import PullSecret
+from app.grants.grantees import Grantee, grantee_of
+from app.grants.grants import Grants
 from app.names.decision import MAX_WAIT_S, CheckFacts, SecretState, TagAction, TagRequest, decide_after_check
 from app.names.images import ImageChooser
 from app.names.policy import Policies
 from app.oci.entry import Entry
-from app.oci.key import DOCTOR_REGISTRY, is_local_registry
+from app.oci.key import DOCTOR_REGISTRY, Key, is_local_registry
 from app.outages.registries import Registries, secret_id_of
 from app.outages.result import UNKNOWN, CheckReport, CheckResult
 from app.source import ChosenImage, Query
@@ -58,6 +61,10 @@ class NameRequest:
         """See `ImageChooser.choose`."""
         return self.images.choose(self.query)
 
+    def find_grant(self, grants: Grants, image: Key, grantees: Sequence[Grantee]) -> Grantee | None:
+        """See `Grants.find`."""
+        return grants.find(image, grantees)
+
     # -- the client --
 
     @property
@@ -70,6 +77,10 @@ class NameRequest:
         if client is None or not self.policies.checks_with_secret or not is_local_registry(client.mirror_address):
             return None
         return client.ask_for_secret()
+
+    def grantee_of(self, secret: PullSecret, image: Key) -> Grantee:
+        """Return the grantee of a secret from `ask_for_login`."""
+        return grantee_of(secret, image)
 
     # -- the registry --
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from app.content.values import PullSecret
-from app.grants.grantees import EVERYBODY, NODE, Grantee, grantee_of
+from app.grants.grantees import EVERYBODY, NODE, Grantee
 from app.grants.grants import Grants
 from app.names.decision import TagAction, TagRequest, decide_on_arrival
 from app.names.images import ImageChooser
@@ -147,10 +147,10 @@ class NameResolver:
 
         # Try the grants that need no secret first, so that we see a secret only if we must.
         image = replace(request.query.key, reference=resolved.image.digest)
-        grantee = self.grants.find(image, (EVERYBODY, NODE))
+        grantee = request.find_grant(self.grants, image, (EVERYBODY, NODE))
         secret = None if grantee else request.ask_for_login()
         if secret is not None and not secret.is_empty:
-            grantee = self.grants.find(image, (grantee_of(secret, image),))
+            grantee = request.find_grant(self.grants, image, (request.grantee_of(secret, image),))
 
         if grantee is None:
             text = _describe_missing_grant(secret, self.grants.pool)

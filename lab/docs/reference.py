@@ -43,9 +43,18 @@ _KUBERNETES_RIGHTS = [
     ("`pulls pod/NAME`", "`get` on `pods` in that pod's namespace"),
     ("`pulls` of a workload", "`get` on the workload and `list` on `pods`, and for a CronJob also on `jobs`"),
     (
-        "the finding `image-absent`",
+        "`doctor`, for the workloads",
         "`list` in all namespaces on `deployments`, `statefulsets`, `daemonsets`, `cronjobs`, `jobs`, `replicasets`, "
         "`replicationcontrollers` and `pods`",
+    ),
+    (
+        "`explain` of a workload",
+        "`get` on the workload, and `list` on `pods`, `replicasets` and `jobs` in its namespace",
+    ),
+    (
+        "both, if an image needs a pull secret's grant",
+        "`get` on the Secrets and the ServiceAccounts that those pods name, and `create` on `pods/exec` in the "
+        "mirrors' namespace, for `rykte token`",
     ),
 ]
 
@@ -177,9 +186,14 @@ def _command_section(context: click.Context, common_options: Container[Row]) -> 
 
 
 def api_page() -> str:
-    """Return a summary of the OpenAPI document. All operations of the API are GET requests."""
+    """Return a summary of the OpenAPI document."""
     openapi = openapi_document()
-    operations = {path: methods["get"] for path, methods in openapi["paths"].items()}
+    schemas = openapi["components"]["schemas"]
+    operations = {
+        f"{method.upper()} {path}": {"parameters": _body_fields(operation, schemas)} | operation
+        for path, methods in openapi["paths"].items()
+        for method, operation in methods.items()
+    }
     return _page(
         [
             "# JSON API",
@@ -187,20 +201,35 @@ def api_page() -> str:
             openapi["info"]["description"],
             "```sh\ncurl 'http://127.0.0.1:7951/api/v1/pulls?scope=cluster'\n```",
             "`/api/v1/openapi.json` is the OpenAPI document, with the type and the meaning of the fields.",
-            _request_table(operations, schemas=openapi["components"]["schemas"]),
+            "A POST has its parameters in a JSON object.",
+            _request_table(operations, schemas),
             _parameter_table(operations.values()),
         ]
     )
 
 
+def _schema_of(message: dict[str, Any], schemas: dict[str, Any]) -> Any:
+    """Return the schema of a request's body, or of a response."""
+    return schemas[message["content"]["application/json"]["schema"]["$ref"].removeprefix("#/components/schemas/")]
+
+
+def _body_fields(operation: dict[str, Any], schemas: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the fields of the request's body, if it has one, in the form of parameters."""
+    if "requestBody" not in operation:
+        return []
+    body = _schema_of(operation["requestBody"], schemas)
+    return [
+        {"name": name, "description": field["description"], "required": name in body["required"], "schema": field}
+        for name, field in body["properties"].items()
+    ]
+
+
 def _request_table(operations: dict[str, Any], schemas: dict[str, Any]) -> str:
     rows = []
-    for path, operation in operations.items():
+    for request, operation in operations.items():
         parameter_names = [parameter["name"] for parameter in operation["parameters"]]
-        schema_reference = operation["responses"]["200"]["content"]["application/json"]["schema"]["$ref"]
-        schema_name = schema_reference.removeprefix("#/components/schemas/")
-        field_names = schemas[schema_name]["properties"]
-        rows.append((f"`GET {path}`", operation["summary"], _code_list(parameter_names), _code_list(field_names)))
+        field_names = _schema_of(operation["responses"]["200"], schemas)["properties"]
+        rows.append((f"`{request}`", operation["summary"], _code_list(parameter_names), _code_list(field_names)))
     return _table(("Request", "Returns", "Parameters", "Fields"), rows)
 
 

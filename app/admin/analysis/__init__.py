@@ -6,6 +6,7 @@
 - `air_gap_faults.py` finds the imports that differ or lack pins, for the doctor of the whole cluster.
 - `causes/` finds out why a pull was slow or has failed, and `rollouts.py` groups the pulls of one image.
 - `explain.py` predicts a future pull for the command `rykte explain`. `availability.py` asks the peers for it.
+- `starts.py` judges many such pulls, each with a pod's secrets, for an outage.
 
 Many functions here take `entries`, the result of `Collector.collect`: one for each node, this node first.
 """

@@ -62,11 +62,15 @@ def missing_parts(parts: Sequence[ExplainedPart]) -> Lack | None:
     missing = [part for part in parts if part.source in ("cache", "missing")]
     if not missing:
         return None
+    return Lack(f"No node delivers {describe_parts(missing, among=parts)}", _IMPORT, is_by_digest=True)
 
+
+def describe_parts(missing: Sequence[ExplainedPart], *, among: Sequence[ExplainedPart]) -> str:
+    """Return a phrase such as `the config and 2 of the 5 layers (31 MB)`."""
     names = ["the config"] if any(part.kind == "config" for part in missing) else []
     missing_layers = sum(part.kind == "layer" for part in missing)
     if missing_layers:
-        all_layers = sum(part.kind == "layer" for part in parts)
+        all_layers = sum(part.kind == "layer" for part in among)
         names.append("the only layer" if all_layers == 1 else f"{missing_layers} of the {all_layers} layers")
     size = format_size(sum(part.size for part in missing))
-    return Lack(f"No node delivers {' and '.join(names)} ({size})", _IMPORT, is_by_digest=True)
+    return f"{' and '.join(names)} ({size})"

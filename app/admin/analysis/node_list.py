@@ -154,6 +154,8 @@ def _describe_node(entry: _StateEntry, findings: list[FindingInfo], earlier_traf
         traffic=Traffic.sum([report.traffic, *earlier_traffic]),
         pulling=len(report.running),
         findings=findings,
+        pool=report.pool,
+        platform=report.platform,
     )
 
 

@@ -3,16 +3,19 @@
 It gives an imagined request to `NameResolver.resolve`, as a pull gives a real one, and only puts the result into words.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from app.admin.documents import OutageAccess
-from app.grants.grantees import EVERYBODY, NODE, Grantee
+from app.content.values import PullSecret
+from app.grants.grantees import EVERYBODY, NODE, Grantee, grantee_of_hash
+from app.grants.grants import Grants
 from app.names.decision import CheckFacts, TagAction, TagRequest, decide_after_check
 from app.names.policy import Policy
 from app.names.request import NameRequest
 from app.names.resolver import DeclinedName, NameResolver, ResolvedName, describe_pool
 from app.oci.entry import Entry
-from app.oci.key import Digest, Key
+from app.oci.key import Digest, Key, is_local_registry
 from app.outages.result import CheckReport, CheckResult
 from app.source import ChosenImage, Kind, Query
 
@@ -20,21 +23,37 @@ _EARN_GRANT = (
     "A pod can earn a grant by pulling the image from the working registry, onto a node that lacks it. To let every pod"
     " have it in an outage, list its repository in --shared-registry (chart: sharedRegistries)."
 )
+_NAME_WORKLOAD = "To test the secret of a workload, run `kubectl rykte explain TYPE/NAME`."
 _NAME_POOL = "Tell Rykte which nodes have the same rights (chart: topology.poolLabels or topology.poolFromAPI)."
 
 
 @dataclass(eq=False, kw_only=True)
 class _ImaginedRequest(NameRequest):
-    """A pod's request that gets no digest from the registry. Its image is chosen already, and its secret unknown."""
+    """A pod's request that gets no digest from the registry. Its image is chosen already."""
 
     image: ChosenImage | None
     is_down: bool
+    is_on_new_node: bool
+    #: The `hash_secret` of the pod's login, or None if it has none, or the mirror would not learn it.
+    secret_hash: str | None
 
     def has_holder(self) -> bool:
         return self.image is not None
 
     def choose_image(self) -> ChosenImage | None:
         return self.image
+
+    def find_grant(self, grants: Grants, image: Key, grantees: Sequence[Grantee]) -> Grantee | None:
+        if self.is_on_new_node:
+            return grants.find_for_new_node(image, grantees)
+        return grants.find(image, grantees)
+
+    def ask_for_login(self) -> PullSecret | None:
+        # We have only the hash, which stands in for the password.
+        return None if self.secret_hash is None else PullSecret(id="", password=self.secret_hash)
+
+    def grantee_of(self, secret: PullSecret, image: Key) -> Grantee:
+        return grantee_of_hash(secret.password, image)
 
     def check_registry(self, request: TagRequest) -> TagAction:
         name = self.query.key
@@ -57,21 +76,43 @@ class PullPredictor:
     #: Whether the pull is on another node like this one, which has no images and no grants.
     is_for_new_node: bool = False
 
-    def resolve(self, *, is_down: bool) -> ResolvedName | DeclinedName:
+    def resolve(self, *, is_down: bool, secret_hash: str | None = None) -> ResolvedName | DeclinedName:
         """Follow a request through both entries, as if the registry gave it no digest."""
-        result = self._resolve_at(Entry.PLAIN, is_down=is_down)
+        result = self._resolve_at(Entry.PLAIN, secret_hash, is_down=is_down)
         if isinstance(result, DeclinedName) and result.reason == "registry":
-            return self._resolve_at(Entry.LAST, is_down=is_down)
+            return self._resolve_at(Entry.LAST, secret_hash, is_down=is_down)
         return result
 
-    def _resolve_at(self, entry: Entry, *, is_down: bool) -> ResolvedName | DeclinedName:
+    def resolve_for_pod(self, secret_hashes: Sequence[str]) -> ResolvedName | DeclinedName:
+        """Follow a pod's attempt in an outage. The kubelet makes one pull for each login, until one works."""
+        if not secret_hashes or not self.may_ask_for_secret():
+            return self.resolve(is_down=True)
+
+        for secret_hash in secret_hashes:
+            result = self.resolve(is_down=True, secret_hash=secret_hash)
+            if isinstance(result, ResolvedName):
+                break
+        return result
+
+    def may_ask_for_secret(self) -> bool:
+        """Return whether `NameRequest.ask_for_login` would get a pod's secret, as far as the hosts.toml shows that."""
+        address = self.names.grants.read_routes().of(self.name.registry).last_address
+        return self.names.policies.checks_with_secret and (address is None or is_local_registry(address))
+
+    def _resolve_at(self, entry: Entry, secret_hash: str | None, *, is_down: bool) -> ResolvedName | DeclinedName:
         names = self.names
-        query = Query(Kind.MANIFEST, self.name, begins_pull=True, entry=entry)
-        return names.resolve(
-            _ImaginedRequest(
-                query, None, names.policies, names.registries, names.images, image=self.image, is_down=is_down
-            )
+        request = _ImaginedRequest(
+            Query(Kind.MANIFEST, self.name, begins_pull=True, entry=entry),
+            None,
+            names.policies,
+            names.registries,
+            names.images,
+            image=self.image,
+            is_down=is_down,
+            is_on_new_node=self.is_for_new_node,
+            secret_hash=secret_hash,
         )
+        return names.resolve(request)
 
     # -- now --
 
@@ -128,12 +169,9 @@ class PullPredictor:
             return OutageAccess("everybody", "every pod could pull it, since it has a grant for everybody")
 
         # Without a pool, a grant from the kubelet's record counts only on the node that has it.
-        is_local = grantee == NODE and NODE not in grants.shared_grantees(image)
-        if is_local and not grants.find_at_peers(image, [NODE]):
-            if not self.is_for_new_node:
-                text = "every pod of this node could pull it, but its grant counts on no other, since it has no pool"
-                return OutageAccess("pool", text, _NAME_POOL)
-            grantee = None
+        if grantee == NODE and not grants.find_for_new_node(image, [NODE]):
+            text = "every pod of this node could pull it, but its grant counts on no other, since it has no pool"
+            return OutageAccess("pool", text, _NAME_POOL)
 
         nodes = describe_pool(grants.pool)
         if grantee:
@@ -148,10 +186,10 @@ class PullPredictor:
         # A peer confirms the grant of a secret only to a node that knows this secret.
         text = f"only a pod whose pull secret has a grant could pull it, since {missing_grant}"
         if grants.own_grantees(image):
-            known = "Some pull secret has a grant."
+            known = "Some pull secret has a grant. It may be one that no pod has any more."
         else:
             known = "Without the secret, Rykte can't tell whether a peer has a grant for it."
-        return OutageAccess("secret", text, f"{known} {_EARN_GRANT}")
+        return OutageAccess("secret", text, f"{known} {_NAME_WORKLOAD} {_EARN_GRANT}")
 
     def _describe_obstacle(self, declined: DeclinedName) -> str:
         """Say why the cluster resolves the name for no pod in an outage."""

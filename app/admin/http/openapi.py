@@ -23,24 +23,30 @@ _DESCRIPTION = (
 def openapi_document() -> dict[str, Any]:
     """Return the OpenAPI document."""
     # msgspec returns a reference for each of these types, and once the schemas of all types that they contain.
-    response_types = [types_of(operation).response for operation in OPERATIONS.values()]
-    references, schemas = msgspec.json.schema_components(
-        [documents.Failure, *response_types], ref_template="#/components/schemas/{name}"
+    all_types = [types_of(operation) for operation in OPERATIONS.values()]
+    described = [documents.Failure, *(types.response for types in all_types)]
+    described_bodies = [types.parameters for types in all_types if types.is_posted]
+    reference_list, schemas = msgspec.json.schema_components(
+        [*described, *described_bodies], ref_template="#/components/schemas/{name}"
     )
-    failure_reference, *response_references = references
+    references = dict(zip([*described, *described_bodies], reference_list, strict=True))
 
     paths = {}
-    for (path, operation), response_reference in zip(OPERATIONS.items(), response_references, strict=True):
-        description = {
+    for (path, operation), types in zip(OPERATIONS.items(), all_types, strict=True):
+        description: dict[str, Any] = {
             "operationId": operation.__name__,
             "summary": (operation.__doc__ or "").removesuffix("."),
-            "parameters": _describe_parameters(path, types_of(operation).parameters),
             "responses": {
-                "200": _describe_response("The answer.", response_reference),
-                "default": _describe_response("An error.", failure_reference),
+                "200": _describe_json("The answer.", references[types.response]),
+                "default": _describe_json("An error.", references[documents.Failure]),
             },
         }
-        paths[f"/api/v1/{path}"] = {"get": description}
+        if types.is_posted:
+            body = _describe_json("The parameters.", references[types.parameters]) | {"required": True}
+            paths[f"/api/v1/{path}"] = {"post": description | {"requestBody": body}}
+        else:
+            parameters = _describe_parameters(path, types.parameters)
+            paths[f"/api/v1/{path}"] = {"get": description | {"parameters": parameters}}
 
     info = {"title": "Rykte", "version": __version__, "description": _DESCRIPTION}
     return {"openapi": "3.1.0", "info": info, "paths": paths, "components": {"schemas": schemas}}
@@ -67,5 +73,5 @@ def _describe_parameters(path: str, parameters_type: type[Parameters]) -> list[d
     return parameters
 
 
-def _describe_response(description: str, schema: dict[str, Any]) -> dict[str, Any]:
+def _describe_json(description: str, schema: dict[str, Any]) -> dict[str, Any]:
     return {"description": description, "content": {"application/json": {"schema": schema}}}

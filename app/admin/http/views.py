@@ -14,16 +14,17 @@ from ipaddress import ip_address
 from pathlib import Path
 from urllib.parse import urlsplit
 
+import gevent
 import msgspec
 import structlog
 from flask import Flask, Response, request, send_from_directory
 from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
-from werkzeug.exceptions import HTTPException
+from werkzeug.exceptions import HTTPException, MethodNotAllowed
 
 from app.admin.documents import LEFT_OUT, Failure, to_json
 from app.admin.http import openapi
-from app.admin.http.api import OPERATIONS, Api, Operation, Refusal, types_of
+from app.admin.http.api import OPERATIONS, Api, Operation, Parameters, PostedParameters, Refusal, types_of
 from app.admin.reporting.bounds import fit_response
 from app.net.address import client_address
 
@@ -31,6 +32,10 @@ _OPEN_METRICS = "application/openmetrics-text"
 _WEB_UI_DIR = Path(__file__).with_name("web_ui")
 #: These are served to any client.
 _PUBLIC_PATHS = ("/metrics", "/livez", "/readyz")
+#: Room for the most pulls that a request may have, each with the longest name and the most logins.
+_MAX_BODY_BYTES = 128 * 1024
+#: A client that stops sending would otherwise keep one of the port's few connections.
+_BODY_TIMEOUT_S = 10.0
 #: Istio's sidecar connects from this address.
 _ISTIO_ADDRESS = ip_address("127.0.0.6")
 #: The sidecars of Istio and Linkerd add these to the requests of other members of their mesh.
@@ -50,6 +55,7 @@ _NOT_LOCAL_ERROR = (
     " `kubectl rykte`, kubectl port-forward or ssh -L"
 )
 _DOMAIN_ERROR = "the JSON API and the web UI are not served under a domain name: write the node's address, or localhost"
+_HASHES_ERROR = "the hashes of pull secrets need the header `Authorization: Bearer` with the result of `rykte token`"
 _OTHER_SITE_ERROR = "other sites may not use the JSON API: type its address into the browser"
 
 log = structlog.get_logger()
@@ -76,7 +82,10 @@ def create_admin(
     add_route("/api/v1/openapi.json", "openapi", lambda: _json_response(openapi.openapi_document()))
     for path, operation in OPERATIONS.items():
         flask_path = path.replace("{", "<").replace("}", ">")
-        add_route(f"/api/v1/{flask_path}", path, partial(_serve_operation, api, operation))
+        if types_of(operation).is_posted:
+            add_route(f"/api/v1/{flask_path}", path, partial(_serve_post, api, operation), methods=["POST"])
+        else:
+            add_route(f"/api/v1/{flask_path}", path, partial(_serve_get, api, operation))
 
     app.before_request(_refuse_foreign_requests)
     app.after_request(_add_security_headers)
@@ -89,14 +98,36 @@ def create_admin(
 # -- the views --
 
 
-def _serve_operation(api: Api, operation: Operation, **path_values: str) -> Response:
+def _serve_get(api: Api, operation: Operation, **path_values: str) -> Response:
     # A parameter that is given twice stays a list, so that it fails the validation.
     query_values = {name: values[0] if len(values) == 1 else values for name, values in request.args.lists()}
     try:
         parameters = msgspec.convert({**query_values, **path_values}, types_of(operation).parameters, strict=False)
     except msgspec.ValidationError as error:
-        raise Refusal(400, f"{error!s:.200}: /api/v1/openapi.json describes the parameters") from error
+        raise _invalid_parameters(error) from error
+    return _run_operation(api, operation, parameters)
 
+
+def _serve_post(api: Api, operation: Operation) -> Response:
+    request.max_content_length = _MAX_BODY_BYTES
+    with gevent.Timeout(_BODY_TIMEOUT_S, Refusal(400, "the request's body has not arrived in time")):
+        body = request.get_data()
+    try:
+        parameters = msgspec.json.decode(body, type=types_of(operation).parameters)
+    except (msgspec.DecodeError, UnicodeError) as error:
+        raise _invalid_parameters(error) from error
+
+    assert isinstance(parameters, PostedParameters)
+    if parameters.needs_token and not api.access.has_token(request.headers.get("Authorization", "")):
+        raise Refusal(403, _HASHES_ERROR)
+    return _run_operation(api, operation, parameters)
+
+
+def _invalid_parameters(error: Exception) -> Refusal:
+    return Refusal(400, f"{error!s:.200}: /api/v1/openapi.json describes the parameters")
+
+
+def _run_operation(api: Api, operation: Operation, parameters: Parameters) -> Response:
     document, left_out_count = fit_response(operation(api, parameters))
     response = _json_response(document)
     if left_out_count:
@@ -201,8 +232,8 @@ def _error_response(status: int, text: str) -> Response:
 
 def _handle_http_error(error: HTTPException) -> Response:
     response = _error_response(error.code or 500, f"{request.method} {request.path[:100]}: {error.name}")
-    if error.code == 405:
-        response.headers["Allow"] = "GET, HEAD"
+    if isinstance(error, MethodNotAllowed):
+        response.headers["Allow"] = ", ".join(sorted(error.valid_methods or ()))
     return response
 
 

@@ -28,8 +28,10 @@ from app.admin.reporting.pull_history import Details, PullHistories, Totals
 from app.admin.reporting.status import NodeStatus
 from app.background import BackgroundTask
 from app.content.values import StoreError
+from app.grants.grants import Grants
 from app.hosts.routes import Routes
 from app.oci.key import DOCTOR_REGISTRY
+from app.oci.platform import own_platform
 from app.pulls.table import Pulls
 
 #: How often a new node lists its pods. One listing is not enough: a container shows its image only after the pull.
@@ -69,6 +71,9 @@ class StateReport(Document, frozen=True):
     unreachable: Annotated[list[str], _LIST_LIMIT] = msgspec.field(default_factory=list)
     #: None unless the node was new when this run began.
     arrival: Arrival | None = None
+    #: Nodes that agree in these two get the same images in an outage. Older mirrors send neither.
+    pool: str | None = None
+    platform: str | None = None
 
 
 class Reports:
@@ -87,6 +92,7 @@ class Reports:
         wall_clock: Callable[[], float] = time.time,
         *,
         is_import: IsImport,
+        grants: Grants,
     ) -> None:
         """`clock` must be that of `pulls`. `routes` returns the current ones, since hosts.toml can change."""
         self._node = node
@@ -98,6 +104,7 @@ class Reports:
         self._images = OwnImages(node)
         self._copies = OwnCopies(node, self._images, is_import)
         self._routes = routes
+        self._grants = grants
 
         self._is_running = False
         self._started_at = round(wall_clock(), 1)
@@ -151,6 +158,8 @@ class Reports:
             ended_runs=self._histories.ended_totals(),
             previous_pull_at=self._find_previous_pull(),
             arrival=self._arrival,
+            pool=self._grants.pool,
+            platform=own_platform(),
         )
 
     def images_report(self, _max_finished: int, for_peer: bool) -> ImagesReport:

@@ -13,6 +13,7 @@ import pytest
 from flask.testing import FlaskClient
 from structlog.testing import capture_logs
 
+from app.admin.documents import MAX_JUDGED_PULLS
 from app.admin.http.views import create_admin
 from app.telemetry.metrics import Metrics
 from lab.fakes.admin import fake_cluster
@@ -44,6 +45,37 @@ def _create_client(
 def client() -> FlaskClient:
     """A client on a healthy node."""
     return _create_client()
+
+
+# -- parameters in a body --
+
+
+@pytest.mark.parametrize(
+    ("body", "status"),
+    [
+        pytest.param(b'{"pulls": [{"image": "redis"}]}', 200, id="without hashes, it needs no token"),
+        pytest.param(b'{"pulls": [{"image": "?"}]}', 400, id="an invalid name"),
+        pytest.param(b'{"pulls": [{"image": "redis", "secret_hashes": ["hunter2"]}]}', 400, id="no hash"),
+        pytest.param(
+            b'{"pulls": [' + b'{"image": "a"},' * MAX_JUDGED_PULLS + b'{"image": "a"}]}', 400, id="too many pulls"
+        ),
+        pytest.param(b'{"pulls": [{"image": "\xff"}]}', 400, id="no UTF-8"),
+        pytest.param(b"", 400, id="no body"),
+        pytest.param(b" " * 600_000, 413, id="too large"),
+    ],
+)
+def test_a_posted_body_is_checked_and_not_quoted(client: FlaskClient, body: bytes, status: int) -> None:
+    response = client.post("/api/v1/starts", data=body)
+
+    assert response.status_code == status
+    assert "hunter2" not in response.text
+
+
+def test_hashes_are_never_taken_from_a_url(client: FlaskClient) -> None:
+    response = client.get("/api/v1/starts?pulls=redis")
+
+    assert response.status_code == 405
+    assert response.headers["Allow"] == "POST"
 
 
 # -- metrics and health checks --

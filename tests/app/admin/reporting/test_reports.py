@@ -60,6 +60,7 @@ class Reporter:
             clock=self.clock,
             wall_clock=self.clock,
             is_import=lambda _tag, image: image.is_imported,
+            grants=SimpleNamespace(pool="shop"),
         )
 
     def download_image(self) -> None:
