@@ -1,6 +1,9 @@
 """The arguments of `kubectl rykte pre-pull`, the nodes that they choose, and the command's exit code."""
 
+import time
 from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
 from itertools import zip_longest
 from math import inf
 from typing import NamedTuple
@@ -10,7 +13,7 @@ import click
 from app.config.values import seconds
 from app.plugin.kubectl import Kubectl
 from app.plugin.kubernetes_objects import Pod
-from app.plugin.pre_pull.daemon_set import Spec, build_daemon_set, parse_overrides
+from app.plugin.pre_pull.daemon_set import Spec, build_daemon_set, parse_overrides, pulling_always
 from app.plugin.pre_pull.label_selectors import spec_for_selector
 from app.plugin.pre_pull.namespace import NamespaceClient
 from app.plugin.pre_pull.progress import PrePullState
@@ -105,6 +108,9 @@ def pre_pull(
     It creates a DaemonSet with the workload's pull secrets, waits until the images are there, and deletes it. The pods
     run no code of the images. You need the role `edit` in the namespace.
 
+    The pods pull with the policy Always, so that the registry approves the present secrets, even on a node that has
+    the images. If the registry is down, and with --keep or --dry-run, they have the workload's policy instead.
+
     A pre-pull only saves time, so it fails only if a kubelet can't pull an image. A full or lost node, a quota, a
     policy or the timeout gives a warning.
     """
@@ -128,13 +134,33 @@ def pre_pull(
         _fail_or_warn(PrePullState(end_reason=str(error)), require_all=require_all or bool(dry_run))
         return
 
-    manifest = build_daemon_set(target.subject, target.pod_spec, images, target.nodes, sleeper_image, overrides)
+    build = partial(build_daemon_set, target.subject, target.pod_spec, images, target.nodes, sleeper_image)
+    manifest = build(overrides)
     if dry_run:
         click.echo(client.dry_run(manifest, mode=dry_run, output_format=output), nl=False)
         return
 
     run = PrePullRun(client, manifest, target.nodes, timeout_s=timeout or inf, keep_daemon_set=keep)
-    _fail_or_warn(run.execute(), require_all=require_all)
+
+    # Pods that stay must be able to restart without the registry.
+    state = run.execute() if keep else _run_with_approval(run, build(pulling_always(overrides)))
+    _fail_or_warn(state, require_all=require_all)
+
+
+def _run_with_approval(run: PrePullRun, always_manifest: Spec) -> PrePullState:
+    """Run with the policy `Always`. Only if the registry is down, run once more with the run's own manifest.
+
+    With `IfNotPresent`, a kubelet that has the image records a rotated secret without asking the registry, so even a
+    wrong password would get a grant. But in an outage, nothing else renews a grant, and `Always` fails without one.
+    """
+    began_at = time.monotonic()
+    state = replace(run, manifest=always_manifest).execute()
+    remaining_s = run.timeout_s - (time.monotonic() - began_at)
+    if not state.has_failed_by_outage or always_manifest == run.manifest or remaining_s <= 0:
+        return state
+
+    click.echo("warning: the registry fails, so it has not approved the pull secrets. Trying without Always", err=True)
+    return replace(run, timeout_s=remaining_s).execute()
 
 
 def _split_names(names: Sequence[str]) -> tuple[str, list[str]]:

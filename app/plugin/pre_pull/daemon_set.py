@@ -104,6 +104,11 @@ def build_daemon_set(
     }
 
 
+def pulling_always(overrides: Spec) -> Spec:
+    """Return the overrides with `imagePullPolicy: Always`, unless they have a policy of their own."""
+    return dict(_merge_patch({"spec": {"containers": {"imagePullPolicy": "Always"}}}, overrides))
+
+
 def _daemon_set_name(subject: str) -> str:
     """Return a name such as `rykte-pull-daemonset-agent-…`. A hash keeps long and similar subjects apart."""
     words = re.findall("[a-z0-9]+", subject.lower())

@@ -24,6 +24,14 @@ from app.plugin.workloads import PERMANENT_PULL_ERRORS, RETRIED_PULL_ERRORS
 #: A node has failed when we have seen this many failed pulls of an image. In an outage, it can take the third attempt
 #: to get one.
 _MAX_FAILED_PULLS = 3
+#: Where a mirror does not know why a pull has failed, its text lists possible causes (`app/registry/hints.py`).
+_POSSIBLE_CAUSES = re.compile(r"\(maybe [^)]*\)")
+#: The words of containerd, Go and the mirror for a registry that is down, overloaded, or does not exist.
+_NO_VERDICT = re.compile(
+    r"\b(5[0-9][0-9]|429) [A-Z]|\btimeout\b|timed out|deadline exceeded|connection (refused|reset)|\bEOF\b|no such host"
+    r"|server misbehaving|no route to host|network is unreachable|certificate has expired|an air gap has no registry"
+)
+_REFUSAL = re.compile(r"\b40[13] [A-Z]|pull access denied|no basic auth credentials")
 
 
 class Stage(StrEnum):
@@ -53,6 +61,12 @@ class PullStatus(NamedTuple):
     def is_retrying(self) -> bool:
         """Whether the kubelet goes on after a failed pull. `reason` is then the error of that pull."""
         return self.stage is Stage.PULLING and bool(self.reason)
+
+    @property
+    def lacks_registry(self) -> bool:
+        """Whether `reason` says that the registry has failed, and has refused none of the pod's secrets."""
+        facts = _POSSIBLE_CAUSES.sub("", self.reason)
+        return bool(_NO_VERDICT.search(facts)) and not _REFUSAL.search(facts)
 
 
 @dataclass(slots=True)

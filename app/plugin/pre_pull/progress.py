@@ -82,6 +82,12 @@ class PrePullState:
         is_retrying = any(status.is_retrying for status in self.lacking_nodes.values())
         return is_retrying and not self.done_count
 
+    @property
+    def has_failed_by_outage(self) -> bool:
+        """Whether nodes have failed, and all of them only because the registry has."""
+        failures = [status for status in self.lacking_nodes.values() if status.stage is Stage.FAILED]
+        return bool(failures) and all(status.lacks_registry for status in failures)
+
 
 class PrePullProgress:
     """Turns the polls of one run into its `PrePullState`.

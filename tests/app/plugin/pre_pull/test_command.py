@@ -4,6 +4,7 @@ The command creates a DaemonSet whose pods pull images, and deletes it in the en
 kubectl. `tests/e2e/test_pre_pull.py` runs the command on a cluster.
 """
 
+import json
 import subprocess
 import sys
 from pathlib import Path
@@ -157,3 +158,50 @@ def test_a_second_signal_does_not_stop_the_clean_up(tmp_path: Path) -> None:
 
     assert process.returncode == ExitCode.FAULT
     assert (tmp_path / "deleted").exists()
+
+
+# -- the policy Always --
+
+#: The DaemonSet has one pod. It fails at each poll with `$ERROR` if its policy is Always, and has its image otherwise.
+PULLS_ONLY_IF_NOT_PRESENT = r"""cd "${0%/*}"
+case "$1 $2" in
+create*) for word; do case $word in *.json) /bin/cp "${word#*=}" manifest ;; esac; done
+    /bin/cat manifest >>manifests; echo >>manifests ;;
+"get daemonsets")
+    echo '{"items": [{"metadata": {"uid": "a", "generation": 1, "resourceVersion": "1"},
+        "spec": {"template": {"spec": {}}}, "status": {"observedGeneration": 1, "desiredNumberScheduled": 1}}]}' ;;
+"get pods")
+    # Failures are counted by the changes of this reason.
+    if [ -e odd ]; then /bin/rm odd; reason=ErrImagePull; else : >odd; reason=RegistryUnavailable; fi
+    status='"imageID": "a@b"'
+    if /bin/grep -q Always manifest; then
+        status="\"state\": {\"waiting\": {\"reason\": \"$reason\", \"message\": \"$ERROR\"}}"
+    fi
+    echo '{"items": [{"spec": {"nodeName": "n1"},
+        "status": {"containerStatuses": [{"name": "image-1", '$status'}]}}]}' ;;
+*) echo '{"items": []}' ;;
+esac"""
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error", "policies", "exit_code"),
+    [
+        pytest.param("", "401 Unauthorized", ["Always"], 1, id="the registry refuses the secret"),
+        pytest.param("", "503 Service Unavailable", ["Always", None], 0, id="the registry is down"),
+        pytest.param("--keep", "", [None], 0, id="pods that stay must restart without the registry"),
+        pytest.param(
+            '--overrides={"spec":{"containers":{"imagePullPolicy":"Never"}}}', "", ["Never"], 0, id="own policy"
+        ),
+    ],
+)
+def test_the_pods_pull_always_unless_the_registry_is_down(
+    tmp_path: Path, arguments: str, error: str, policies: list[str | None], exit_code: int
+) -> None:
+    script = f"ERROR='{error}'\n{PULLS_ONLY_IF_NOT_PRESENT}"
+
+    process = _run_pre_pull(tmp_path, f"-l a {arguments}", kubectl_script=script)
+
+    manifests = [json.loads(line) for line in (tmp_path / "manifests").read_text().splitlines()]
+    containers = [manifest["spec"]["template"]["spec"]["containers"][0] for manifest in manifests]
+    assert [container.get("imagePullPolicy") for container in containers] == policies
+    assert process.returncode == exit_code, process.stderr

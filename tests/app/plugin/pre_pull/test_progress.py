@@ -361,3 +361,26 @@ def test_the_patch_that_only_wakes_the_controller_after_a_refusal_leaves_the_pod
 
     assert patch is not None
     assert "spec" not in patch
+
+
+@pytest.mark.parametrize(
+    ("error", "lacks_registry"),
+    [
+        ("unexpected status from HEAD request to https://a.test/v2/a/manifests/1: 503 Service Unavailable", True),
+        ("424 rykte: a.test fails with: timeout", True),
+        ("dial tcp 10.0.0.1:443: connect: connection refused", True),
+        ("429 Too Many Requests", True),
+        ("a.test:500/a:1: not found", False),
+        ("failed to fetch oauth token: unexpected status: 401 Unauthorized", False),
+        pytest.param("[401 Unauthorized, 503 Service Unavailable]", False, id="one of two secrets is refused"),
+        pytest.param(
+            "the cause is unknown (maybe login, certificate, proxy or timeout; see the log)", False, id="a hint"
+        ),
+    ],
+)
+def test_only_a_failure_of_the_registry_lets_a_pre_pull_do_without_its_approval(
+    error: str, lacks_registry: bool
+) -> None:
+    state = PrePullState(lacking_nodes={"n1": PullStatus(Stage.FAILED, error)})
+
+    assert state.has_failed_by_outage is lacks_registry
