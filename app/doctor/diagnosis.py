@@ -36,6 +36,8 @@ class Topic(StrEnum):
     PEERS = "peers"
     #: No node inspects this by itself, since it takes the reports of all.
     AIR_GAP = "air gap"
+    #: Only the operator's client inspects these, since it takes a kubeconfig.
+    WORKLOADS = "workloads"
 
 
 @dataclass(frozen=True, slots=True)

@@ -50,7 +50,7 @@ class UnknownPool:
 
 
 class ImagesWithoutGrant:
-    """Names the repositories of the images that this node would open to no pod in an outage."""
+    """Names the repositories of the images that this node may open to no pod in an outage."""
 
     def __init__(self, grants: Grants, policies: Policies, wall_clock: Callable[[], float]) -> None:
         self._grants = grants
@@ -67,20 +67,27 @@ class ImagesWithoutGrant:
             return ""
 
         new_targets = {image.target.digest for image in self._inventory.images() if image.created_at > settled_before}
-        images = [
-            image
-            for image in in_turns(self._grants.images_without_grant())
+
+        problems = []
+        if images := self._describe(self._grants.images_without_grant(), new_targets):
+            problems.append(f"this node has no grant for {images}")
+            exchange_dir = self._grants.exchange_dir
+            if exchange_dir is None or not load_kubelet_grants(exchange_dir):
+                problems.append("it has no grants from the kubelet's records at all")
+
+        # A grant outlives the rotation of its secret, and no node learns which secrets the pods have now.
+        if images := self._describe(self._grants.images_only_for_secrets(), new_targets):
+            problems.append(f"only pull secrets, which may have changed since, have grants for {images}")
+        return "; ".join(problems)
+
+    def _describe(self, images: list[Key], new_targets: set[Digest]) -> str:
+        """Count those images that need a grant and are not new, and name their repositories. Empty if there is none."""
+        repositories = [
+            image.repository_name
+            for image in in_turns(images)
             if image.reference not in new_targets and not is_opened_by_option(image, self._inventory, self._policies)
         ]
-        if not images:
-            return ""
-
-        repositories = join_names(list({image.repository_name for image in images}))
-        problem = f"this node has no grant for {len(images)} of its images, from {repositories}"
-        exchange_dir = self._grants.exchange_dir
-        if exchange_dir is None or not load_kubelet_grants(exchange_dir):
-            problem += "; it has no grants from the kubelet's records at all"
-        return problem
+        return f"{len(repositories)} of its images, from {join_names(list(set(repositories)))}" if repositories else ""
 
 
 def is_opened_by_option(image: Key, inventory: Inventory, policies: Policies) -> bool:

@@ -17,7 +17,7 @@ print the result. It also runs on systems other than Linux, and the mirror never
 
 Each other command also has a module or folder of its name: `images`, `explain` (with `measure.py`), `pulls`, `doctor`,
 `ui` and `version`. `pre_pull` stands apart, because it talks only to Kubernetes. It and `pulls` read names such as
-`deploy/web` with `workloads.py`.
+`deploy/web` with `workloads.py`. `starts` judges workloads for an outage, for `doctor` and `explain_workload.py`.
 
 **Terms.**
 

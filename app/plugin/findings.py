@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from app.admin.documents import FindingInfo, NodeList, Outage
-from app.doctor.diagnosis import FAULTS, Finding, join_names
+from app.admin.documents import DiagnosisInfo, FindingInfo, NodeList, Outage
+from app.doctor.diagnosis import FAULTS, Finding, Topic, join_names
 from app.plugin.terminal import Block, Paragraph
 from app.plugin.wording import counted
 
@@ -65,6 +65,21 @@ def finding_blocks(findings: Sequence[FindingInfo]) -> Iterator[Block]:
     for finding in findings:
         yield _finding_headline(finding, finding.what)
         yield from advice_blocks(finding)
+
+
+def each_finding_blocks(findings: Sequence[FindingInfo]) -> Iterator[Block]:
+    """Yield each fault once, with all its findings. Unlike those of many nodes, each needs a fix of its own."""
+    places = {Topic.AIR_GAP.value: "in the air gap"}
+    for fault in group_by_fault(NodeFinding(places.get(each.topic, "in an outage"), each) for each in findings):
+        yield fault.headline()
+        for _, finding in fault.occurrences:
+            yield Paragraph(finding.what, indent=2)
+        yield from advice_blocks(fault.example)
+
+
+def skipped_blocks(diagnosis: DiagnosisInfo) -> Iterator[Block]:
+    for skipped in diagnosis.skipped:
+        yield Paragraph(f"not inspected: {skipped.topic}: {skipped.reason}")
 
 
 def _finding_headline(finding: FindingInfo, detail: str) -> Paragraph:

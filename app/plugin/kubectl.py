@@ -8,28 +8,33 @@ kubectl writes to files, and not to pipes. A browser that a login has started wo
 for its end until the user closes the browser.
 """
 
+import json
 import os
 import re
 import shlex
 import shutil
 import subprocess
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, TemporaryFile
 from typing import NamedTuple, TextIO, TypeVar
 
 import click
 import msgspec
 
-from app.plugin.kubernetes_objects import KubernetesNode
+from app.plugin.kubernetes_objects import KubernetesNode, Pod, Secret, ServiceAccount, Workload
+from app.plugin.workloads import ObjectName
 
 #: The user sees what kubectl prints on stderr at most this late.
 _RELAY_INTERVAL_S = 0.02
 _WARNING_LINES = re.compile(r"^[Ww]arning: .*\n", re.MULTILINE)
+_FORBIDDEN_LINES = re.compile(r"^Error from server \(Forbidden\).*\n", re.MULTILINE)
+#: Kubernetes lets a pod name a Secret by any text, but kubectl fails at one that no object can have.
+_VALID_NAME = re.compile(r"[a-z0-9][a-z0-9.-]*")
 _ANY_TEXT = re.compile(r".+", re.DOTALL)
 #: How kubectl reports an error of the API server: a refusal, but also a timeout or an internal error.
 _REFUSAL_TEXT = re.compile(r"^(Error from server|The .* is invalid)", re.MULTILINE)
@@ -53,6 +58,11 @@ class ApiServerRefusal(KubectlError):
 
 class _ObjectList[ObjectT](msgspec.Struct):
     items: list[ObjectT]
+
+
+class NamespacedName(NamedTuple):
+    namespace: str
+    name: str
 
 
 class _FinishedCall(NamedTuple):
@@ -88,7 +98,11 @@ class Kubectl:
             )
 
         flags = {"namespace": self.namespace, "kubeconfig": self.kubeconfig, "context": self.context}
-        return [program, *arguments, *(f"--{name}={value}" for name, value in flags.items() if value)]
+        own_flags = [f"--{name}={value}" for name, value in flags.items() if value]
+
+        # What follows `--` is a pod's command. Behind it, `--context` would be lost, and kubectl use another cluster.
+        end = arguments.index("--") if "--" in arguments else len(arguments)
+        return [program, *arguments[:end], *own_flags, *arguments[end:]]
 
     def command_to_copy(self, *arguments: str) -> str:
         """Return a command line that the user can paste into a shell."""
@@ -111,6 +125,46 @@ class Kubectl:
         """Return the object with a name such as `pod/web`, or None if it does not exist."""
         output = self.run("get", name, *flags, "--ignore-not-found", "--output=json")
         return _decode(output, object_type) if output.strip() else None
+
+    def get_named[ObjectT: (Pod, Workload)](self, object_type: type[ObjectT], subject: ObjectName) -> ObjectT:
+        """Return the pod or workload that the user has named. It is an error if that does not exist."""
+        found = self.get_object(object_type, str(subject), *subject.namespace_flags)
+        if found is None:
+            place = f"the namespace {subject.namespace}" if subject.namespace else "the context's namespace"
+            raise KubectlError(
+                f"{place} has no {subject.kind} {subject.name!r}: give the {subject.kind}'s namespace by -n"
+            )
+        return found
+
+    def get_objects[ObjectT: (Secret, ServiceAccount)](
+        self, object_type: type[ObjectT], kind: str, names: Collection[NamespacedName]
+    ) -> dict[NamespacedName, ObjectT | None]:
+        """Get objects of many namespaces by one call, and without the right to list them.
+
+        An object that does not exist is empty. If kubectl could not get some, all that it has not printed are None.
+        """
+        valid_names = [name for name in names if _VALID_NAME.fullmatch(name.name)]
+        objects: dict[NamespacedName, ObjectT | None] = dict.fromkeys(names, object_type())
+        if not valid_names:
+            return objects
+
+        # With only one file, kubectl would print nothing after the first error.
+        with TemporaryDirectory(ignore_cleanup_errors=True) as directory:
+            for number, name in enumerate(valid_names):
+                reference = {"apiVersion": "v1", "kind": kind, "metadata": name._asdict()}
+                Path(directory, f"{number}.json").write_text(json.dumps(reference))
+            arguments = ["get", f"--filename={directory}", "--ignore-not-found", "--output=json"]
+            call = self._call(arguments, hidden=_FORBIDDEN_LINES)
+
+        found: list[ObjectT] = []
+        if call.stdout.strip() and len(valid_names) == 1:
+            found = [_decode(call.stdout, object_type)]
+        elif call.stdout.strip():
+            found = _decode(call.stdout, _ObjectList[object_type]).items  # type: ignore[valid-type]  # as below
+
+        if call.has_failed:
+            objects.update(dict.fromkeys(valid_names))
+        return objects | {NamespacedName(each.namespace, each.name): each for each in found}
 
     def list_objects(self, object_type: type[_ObjectT], resource: str, *flags: str) -> list[_ObjectT]:
         output = self.run("get", resource, *flags, "--output=json")
@@ -138,10 +192,11 @@ class Kubectl:
     def _call(self, arguments: Sequence[str], hidden: re.Pattern[str] | None = None, **variables: str) -> _FinishedCall:
         """Run kubectl with these further environment variables. The user sees its stderr, apart from `hidden`."""
         command = self.command(*arguments)
-        with TemporaryDirectory(ignore_cleanup_errors=True) as directory:
-            stdout_path = Path(directory, "stdout")
+
+        # The output can have secrets, so its file has no name, and is gone even if we are killed.
+        with TemporaryDirectory(ignore_cleanup_errors=True) as directory, TemporaryFile() as stdout:
             stderr_path = Path(directory, "stderr")
-            with stdout_path.open("wb") as stdout, stderr_path.open("wb") as stderr:
+            with stderr_path.open("wb") as stderr:
                 process = subprocess.Popen(command, stdout=stdout, stderr=stderr, env=os.environ | variables)  # noqa: S603
 
             with process, stderr_path.open(encoding="utf-8", errors="replace") as messages:
@@ -149,7 +204,8 @@ class Kubectl:
                     stderr_text = self._relay_until_exit(process, messages, hidden)
                 finally:
                     process.kill()  # it still runs after a timeout or a signal
-            return _FinishedCall(process.returncode != 0, stdout_path.read_bytes(), stderr_text)
+            stdout.seek(0)
+            return _FinishedCall(process.returncode != 0, stdout.read(), stderr_text)
 
     def _relay_until_exit(
         self, process: "subprocess.Popen[bytes]", messages: TextIO, hidden: re.Pattern[str] | None

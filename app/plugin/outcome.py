@@ -21,8 +21,8 @@ class ExitCode(IntEnum):
 
     - 0: all is well. A node may be `starting` or `stopping`, and a registry may be down.
     - 1: something is wrong. A node is not healthy, a mirror's pod fails, the pull ID has failed, a fault keeps
-      containerd from its mirror, an image can't be pulled in an air gap, `doctor` finds refused pulls, or `--measure`
-      has failed.
+      containerd from its mirror, an image can't be pulled in an air gap, `doctor` finds refused pulls, a workload lacks
+      a grant for an outage, the explained workload would not start in one, or `--measure` has failed.
     - 2: the arguments are invalid.
     - 3: there is no answer, or only a part of it, as when a node is `pending`, `left_out` or `other_version`.
     """

@@ -8,6 +8,7 @@ same local port to another mirror if kubectl has ended. A browser that shows the
 import re
 import subprocess
 import time
+from collections.abc import Collection
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -15,10 +16,12 @@ from tempfile import TemporaryDirectory
 
 import click
 
+from app.doctor.diagnosis import join_names
 from app.plugin.discovery import FoundMirrors, choose_candidates, find_mirrors
 from app.plugin.kubectl import Kubectl, KubectlError
 from app.plugin.kubernetes_objects import Pod
 from app.plugin.terminal import printable
+from app.plugin.workloads import ObjectName
 
 #: We try several pods, because the pod of a node that has just died still counts as ready.
 _MAX_PODS_TRIED = 3
@@ -44,6 +47,8 @@ class Tunnel:
     timeout_s: float
     #: 0 lets kubectl choose a free port, which we then keep.
     local_port: int = 0
+    #: The mirrors to choose from, or None to search for them each time.
+    known_mirrors: FoundMirrors | None = None
     #: After `open`, even if that has reached no mirror: the pods of the installation, on all nodes.
     mirror_pods: list[Pod] = field(default_factory=list, init=False)
     _process: "subprocess.Popen[bytes] | None" = field(default=None, init=False)
@@ -60,14 +65,39 @@ class Tunnel:
         """End kubectl. May be called twice."""
         self._cleanup.close()
 
+    def to_one_of(self, nodes: Collection[str]) -> "Tunnel":
+        """Return another tunnel, to a mirror on one of these nodes. Call `open` first. Raises `KubectlError`."""
+        names = set(nodes)
+        pods = [pod for pod in self.mirror_pods if pod.node in names and pod.is_ready]
+        if not pods:
+            raise KubectlError(f"no mirror's pod is ready on {join_names(list(names))}")
+        return Tunnel(kubectl=self.kubectl, timeout_s=self.timeout_s, known_mirrors=FoundMirrors(pods, pods))
+
+    def give_namespace_to(self, subject: ObjectName) -> ObjectName:
+        """Return the pod or workload with the namespace of `-n`, unless it has one. Call this before `open`."""
+        if subject.namespace:
+            return subject
+
+        # kubectl's users expect `-n` to name the pod's namespace. It then says nothing about that of the mirrors.
+        subject = subject._replace(namespace=self.namespace or "")
+        self.namespace = None
+        return subject
+
     def exec_command(self) -> str:
         """Return the beginning of a shell command that runs `rykte` in a mirror's pod. Raises `KubectlError`."""
-        pod = choose_candidates(self._find_mirrors().matching_pods)[0]
-        command = self.kubectl.command_to_copy("exec", f"--namespace={pod.namespace}", pod.name, "--container=mirror")
+        command = self.kubectl.command_to_copy(*self._exec_arguments())
         return f"{command} -- rykte"
 
+    def run_in_mirror(self, *arguments: str) -> bytes:
+        """Return the output of `rykte` with these arguments in a mirror's pod. Raises `KubectlError`."""
+        return self.kubectl.run(*self._exec_arguments(), "--", "rykte", *arguments)
+
+    def _exec_arguments(self) -> list[str]:
+        pod = choose_candidates(self._find_mirrors().matching_pods)[0]
+        return ["exec", f"--namespace={pod.namespace}", pod.name, "--container=mirror"]
+
     def _find_mirrors(self) -> FoundMirrors:
-        return find_mirrors(self.kubectl, namespace=self.namespace, node=self.node)
+        return self.known_mirrors or find_mirrors(self.kubectl, namespace=self.namespace, node=self.node)
 
     def _forward_to_any_mirror(self) -> None:
         mirrors = self._find_mirrors()

@@ -1,4 +1,4 @@
-"""Kubernetes' words for pods and workloads, so that `pulls` and `pre-pull` understand the same ones. It does no I/O.
+"""Kubernetes' words for pods and workloads, so that all commands understand the same ones. It does no I/O.
 
 A *workload* is an object that makes pods, such as a Deployment or a Job. `deploy/web` could also be the name of an
 image, but we take it for a workload. To mean the image, the user adds its tag or its registry.
@@ -45,6 +45,15 @@ class ObjectName(NamedTuple):
     @property
     def is_pod(self) -> bool:
         return self.kind == "pod"
+
+    @property
+    def with_namespace(self) -> str:
+        return f"{self.kind}/{self.namespace}/{self.name}"
+
+    @property
+    def namespace_flags(self) -> list[str]:
+        """The arguments that make kubectl look in its namespace."""
+        return [f"--namespace={self.namespace}"] if self.namespace else []
 
     def __str__(self) -> str:
         return f"{self.kind}/{self.name}"

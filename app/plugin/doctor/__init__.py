@@ -4,7 +4,6 @@ The inspection itself is in `app/doctor`. It goes through several *topics*, such
 for one node is a *diagnosis*: the findings, and the topics that could not be inspected. `command.py` gets the diagnoses
 through one mirror's API, `by_dns.py` gets them from each mirror directly, and `report.py` prints them.
 Its first lines come from `outages.py`.
-In an air gap, `workload_images.py` adds the workloads whose image is on no node.
 """
 
 from app.plugin.doctor.command import doctor

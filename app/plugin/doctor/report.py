@@ -11,8 +11,16 @@ from app.doctor.diagnosis import Diagnosis, Finding, Severity, join_names
 from app.plugin.api import ApiError
 from app.plugin.container_faults import CONTAINER_FAULTS
 from app.plugin.doctor.outages import outage_report
-from app.plugin.findings import NodeFinding, advice_blocks, finding_blocks, group_by_fault
+from app.plugin.findings import (
+    NodeFinding,
+    advice_blocks,
+    each_finding_blocks,
+    finding_blocks,
+    group_by_fault,
+    skipped_blocks,
+)
 from app.plugin.outcome import ExitCode
+from app.plugin.starts.verdicts import StartReport
 from app.plugin.terminal import Block, Paragraph
 from app.plugin.wording import counted
 
@@ -47,7 +55,7 @@ def exit_code(diagnoses: Sequence[DiagnosisInfo]) -> ExitCode:
 def node_report(diagnosis: DiagnosisInfo) -> Iterator[Block]:
     yield from outage_report([diagnosis])
     yield from finding_blocks(diagnosis.findings)
-    yield from _own_skipped_blocks(diagnosis)
+    yield from skipped_blocks(diagnosis)
 
     if diagnosis.findings or diagnosis.refused:
         return
@@ -59,17 +67,31 @@ def node_report(diagnosis: DiagnosisInfo) -> Iterator[Block]:
         yield Paragraph("nothing wrong was found")
 
 
-def cluster_report(diagnoses: Sequence[DiagnosisInfo], air_gap: DiagnosisInfo | None = None) -> Iterator[Block]:
+def cluster_report(
+    diagnoses: Sequence[DiagnosisInfo], air_gap: DiagnosisInfo | None = None, workloads: StartReport | None = None
+) -> Iterator[Block]:
     yield from cluster_findings(diagnoses)
-    if air_gap is not None:
-        yield from _air_gap_blocks(air_gap)
+
+    of_cluster = [each for each in (air_gap, workloads.diagnosis if workloads else None) if each is not None]
+    for diagnosis in of_cluster:
+        yield from each_finding_blocks(diagnosis.findings)
+        yield from skipped_blocks(diagnosis)
+    if workloads is not None:
+        yield from _count_workloads(workloads)
 
     inspected = [diagnosis for diagnosis in diagnoses if not _is_from_kubernetes(diagnosis)]
     conclusion = f"{counted(len(inspected), 'node')} inspected"
-    everything = diagnoses if air_gap is None else [*diagnoses, air_gap]
-    if not any(diagnosis.findings or diagnosis.skipped for diagnosis in everything):
+    if not any(diagnosis.findings or diagnosis.skipped for diagnosis in (*diagnoses, *of_cluster)):
         conclusion += f", the mirrors are healthy{_SEE_EVENTS}"
     yield Paragraph(conclusion)
+
+
+def _count_workloads(workloads: StartReport) -> Iterator[Block]:
+    counts = {"would start": workloads.starting, "would not": workloads.failing, "unknown": workloads.unknown}
+    total = sum(map(len, counts.values()))
+    if total:
+        clauses = [f"{len(names):,} {words}" for words, names in counts.items() if names or words == "would start"]
+        yield Paragraph(f"{counted(total, 'workload')}, if the registries failed now: {', '.join(clauses)}")
 
 
 def cluster_findings(diagnoses: Sequence[DiagnosisInfo]) -> Iterator[Block]:
@@ -87,21 +109,6 @@ def cluster_findings(diagnoses: Sequence[DiagnosisInfo]) -> Iterator[Block]:
         yield from advice_blocks(fault.example)
 
     yield from _skipped_topic_blocks(diagnoses)
-
-
-def _air_gap_blocks(air_gap: DiagnosisInfo) -> Iterator[Block]:
-    """Yield each fault once, with all its findings. Unlike those of many nodes, each needs a fix of its own."""
-    for fault in group_by_fault(NodeFinding("in the air gap", finding) for finding in air_gap.findings):
-        yield fault.headline()
-        for _, finding in fault.occurrences:
-            yield Paragraph(finding.what, indent=2)
-        yield from advice_blocks(fault.example)
-    yield from _own_skipped_blocks(air_gap)
-
-
-def _own_skipped_blocks(diagnosis: DiagnosisInfo) -> Iterator[Block]:
-    for skipped in diagnosis.skipped:
-        yield Paragraph(f"not inspected: {skipped.topic}: {skipped.reason}")
 
 
 def _skipped_topic_blocks(diagnoses: Sequence[DiagnosisInfo]) -> Iterator[Block]:

@@ -5,7 +5,6 @@ go to stderr, because stdout may be JSON.
 """
 
 from collections.abc import Iterable, Sequence
-from typing import TypeVar
 
 import click
 
@@ -17,19 +16,13 @@ from app.plugin.terminal import printable
 from app.plugin.tunnel import Tunnel
 from app.plugin.workloads import ObjectName, full_image_names, selector_text
 
-_ObjectT = TypeVar("_ObjectT", Pod, Workload)
-
 
 def inspect_pods(tunnel: Tunnel, subject: ObjectName) -> list[str]:
     """Print why the pod or the workload's pods wait, and return the full names of their images. Raises `KubectlError`.
 
     Call it before the tunnel is opened, since it changes where that leads: for a pod, to the mirror on its node.
     """
-    # kubectl's users expect `-n` to name the pod's namespace. It then says nothing about that of the mirrors.
-    if not subject.namespace:
-        subject = subject._replace(namespace=tunnel.namespace or "")
-        tunnel.namespace = None
-
+    subject = tunnel.give_namespace_to(subject)
     if subject.is_pod:
         return _point_tunnel_at_pod(tunnel, subject)
     return _inspect_workload(tunnel.kubectl, subject)
@@ -57,7 +50,7 @@ def inspect_namespace(kubectl: Kubectl, namespace: str) -> list[str]:
 
 
 def _point_tunnel_at_pod(tunnel: Tunnel, subject: ObjectName) -> list[str]:
-    pod = _get_object(tunnel.kubectl, Pod, subject)
+    pod = tunnel.kubectl.get_named(Pod, subject)
     if not pod.spec.node_name:
         raise KubectlError(f"the pod {subject.name!r} has no node yet, so it pulls nothing: see `kubectl describe pod`")
 
@@ -70,11 +63,11 @@ def _point_tunnel_at_pod(tunnel: Tunnel, subject: ObjectName) -> list[str]:
 
 
 def _inspect_workload(kubectl: Kubectl, subject: ObjectName) -> list[str]:
-    workload = _get_object(kubectl, Workload, subject)
+    workload = kubectl.get_named(Workload, subject)
 
     # A CronJob has no selector, but Kubernetes gives the pods of each Job this label.
     selector = selector_text(workload.spec.selector) or "job-name"
-    selected = kubectl.list_objects(Pod, "pod", *_namespace_flags(subject), f"--selector={selector}")
+    selected = kubectl.list_objects(Pod, "pod", *subject.namespace_flags, f"--selector={selector}")
     owners = _list_owners(kubectl, subject)
     pods = [pod for pod in selected if is_current(pod) and any(is_owned_by(owner, pod) for owner in owners)]
     _print_waiting_pods(str(subject), pods)
@@ -88,7 +81,7 @@ def _list_owners(kubectl: Kubectl, subject: ObjectName) -> list[ObjectName]:
     if subject.kind != "cronjob":
         return [subject]
 
-    jobs = kubectl.list_objects(Workload, "jobs.batch", *_namespace_flags(subject))
+    jobs = kubectl.list_objects(Workload, "jobs.batch", *subject.namespace_flags)
     own_jobs = [job for job in jobs if (job.controller.kind, job.controller.name) == ("CronJob", subject.name)]
     return [ObjectName("job", subject.namespace, job.name) for job in own_jobs]
 
@@ -101,15 +94,3 @@ def _print_waiting_pods(subject: str, pods: Sequence[Pod]) -> None:
 
 def _list_images(pod_specs: Iterable[PodSpec]) -> list[str]:
     return full_image_names(image for pod_spec in pod_specs for image in pod_spec.images)
-
-
-def _get_object[ObjectT: (Pod, Workload)](kubectl: Kubectl, object_type: type[ObjectT], subject: ObjectName) -> ObjectT:
-    found = kubectl.get_object(object_type, str(subject), *_namespace_flags(subject))
-    if found is None:
-        place = f"the namespace {subject.namespace}" if subject.namespace else "the context's namespace"
-        raise KubectlError(f"{place} has no {subject.kind} {subject.name!r}: give the {subject.kind}'s namespace by -n")
-    return found
-
-
-def _namespace_flags(subject: ObjectName) -> Sequence[str]:
-    return [f"--namespace={subject.namespace}"] if subject.namespace else []

@@ -9,7 +9,7 @@ import pytest
 
 from app.content.values import Image
 from app.doctor.grants import GRANT_TIMEOUT_S, POOL_TIMEOUT_S, ImagesWithoutGrant, UnknownPool, UnusableRecords
-from app.grants.grantees import NODE
+from app.grants.grantees import NODE, grantee_of_hash
 from app.hosts.exchange import save_kubelet_records, save_pool
 from app.hosts.kubelet import KubeletRecords
 from app.oci.key import parse_image_name
@@ -96,6 +96,17 @@ def test_an_image_with_a_grant_is_not_reported() -> None:
     mirror.grants.record(parse_image_name(f"a.test/shop/web@{IMAGE.digest}"), NODE)
 
     assert mirror.problem_after(GRANT_TIMEOUT_S) == ""
+
+
+def test_the_grant_of_a_secret_is_no_proof_of_health() -> None:
+    mirror = NodeWithImage()
+    image = parse_image_name(f"a.test/shop/web@{IMAGE.digest}")
+
+    mirror.grants.record(image, grantee_of_hash("0" * 64, image))
+
+    assert mirror.problem_after(GRANT_TIMEOUT_S) == (
+        "only pull secrets, which may have changed since, have grants for 1 of its images, from a.test/shop/web"
+    )
 
 
 @pytest.mark.parametrize(

@@ -19,17 +19,37 @@ from app.cli import PLUGIN_NAME, cli
 type Json = dict[str, Any]
 
 HOUR_S = 3600
-#: What the doctor lists in an air gap. `pending-pods` stands for the pods that it selects by their phase.
+#: What the doctor lists. `unfinished-pods` stands for the pods that it selects by their phase.
 _WORKLOAD_KINDS = (
     *(f"{kind}.apps" for kind in ("deployments", "statefulsets", "daemonsets", "replicasets")),
-    *("cronjobs.batch", "jobs.batch", "replicationcontrollers", "pending-pods"),
+    *("cronjobs.batch", "jobs.batch", "replicationcontrollers", "unfinished-pods"),
 )
 
 _SCRIPT = r"""#!/bin/sh
 cd "${0%/*}"
 printf '%s\n' "$*" >>calls
 
+# Prints the objects that the files of a directory name. Like kubectl, it goes on after an error.
+get_objects() {
+    code=0 separator=
+    [ -e "$1/1.json" ] && printf '{"items": ['
+    for name in $(awk -F '"' '{ print $8 "." $14 "." $18 }' "$1"/*.json); do
+        echo "read $name" >>calls
+        if [ -e "$name.error" ]; then
+            echo "Error from server (Forbidden): $name" >&2
+            code=1
+        elif [ -e "$name" ]; then
+            printf '%s' "$separator"; cat "$name"; separator=,
+        fi
+    done
+    [ -e "$1/1.json" ] && printf ']}'
+    exit $code
+}
+case $2 in --filename=*) get_objects "${2#*=}" ;; esac
+
 case $1 in
+exec)  # of `rykte token`
+    cat token ;;
 auth)  # auth can-i list KIND FLAGS
     case "$* " in
     *"$(cat permitted-flag)"*) echo yes ;;
@@ -38,7 +58,7 @@ auth)  # auth can-i list KIND FLAGS
 get)  # get KIND, or get KIND/NAME
     if [ -e "$2.error" ]; then exit 1; fi
     case "$*" in
-    *status.phase=Pending*) cat pending-pods ;;
+    *status.phase!=Succeeded*) cat unfinished-pods ;;
     "get pods --namespace=shop "*) echo '{"items": []}' ;;  # a namespace without mirrors
     *) cat "${2%/*}" ;;
     esac
@@ -46,7 +66,7 @@ get)  # get KIND, or get KIND/NAME
 port-forward)  # port-forward NAMESPACE ADDRESS POD PORTS
     if [ -e "$4.error" ]; then cat "$4.error" >&2; exit 1; fi
     echo $$ >pid
-    echo "Forwarding from $(cat address) -> 7951"
+    echo "Forwarding from $(cat "$4.address" 2>/dev/null || cat address) -> 7951"
     exec sleep 600 ;;
 esac
 """
@@ -95,6 +115,21 @@ class FakeKubectl:
     def forward_ports_to(self, address: str) -> None:
         """Let `port-forward` claim that it listens at this address, whichever pod it is given."""
         self._write_file("address", address)
+
+    def forward_port_of(self, pod_name: str, address: str) -> None:
+        """Like `forward_ports_to`, for one pod."""
+        self._write_file(f"{pod_name}.address", address)
+
+    def set_token(self, token: str) -> None:
+        """Set what `rykte token` prints in a mirror's pod. Until then, `kubectl exec` fails."""
+        self._write_file("token", token)
+
+    def put(self, kind: str, found: Json) -> None:
+        """Add a `Secret` or a `ServiceAccount`."""
+        self.set_object(f"{kind}.{found['metadata']['namespace']}.{found['metadata']['name']}", found)
+
+    def forbid(self, kind: str, namespace: str, name: str) -> None:
+        self._write_file(f"{kind}.{namespace}.{name}.error")
 
     def fail_port_forward(self, pod_name: str, error: str) -> None:
         self._write_file(f"{pod_name}.error", error)
