@@ -8,31 +8,21 @@ The credential provider plays ECR: it gives pods without a secret a new token fo
 So no login on the holder equals one on another node, and only the kubelet's records can open these images.
 """
 
-import base64
-import json
-import socket
-import ssl
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
-from http.client import responses
 from itertools import count
-from typing import Any
 
 import pytest
-from gevent.pool import Pool
-from gevent.pywsgi import WSGIServer
 
 from lab.built_image import build_image
 from lab.kubernetes.cluster import DEFAULT_NAMESPACE, Cluster
 from lab.kubernetes.disk import KUBEADM
 from lab.kubernetes.images import pause_image
-from lab.kubernetes.node import Node
-from lab.kubernetes.registry import SYSTEM_REGISTRY
 from lab.kubernetes.release import Release
 from lab.nodes import leftovers
-from lab.tls_options import tls_options
 from lab.waiting import wait_until
 from tests.e2e.certs_dirs import wait_for_hosts_toml
+from tests.e2e.tenants_registry import REGISTRY, TenantsRegistry, install_credential_provider, running_registry
 from tests.e2e.workloads import is_waiting_for_image
 
 pytestmark = pytest.mark.timeout(900)  # includes the cluster, the image and the install
@@ -42,9 +32,6 @@ PULLER = "n2"
 STRANGER = "n3"
 POOL_BY_NODE = {HOLDER: "shop", PULLER: "shop", STRANGER: "tenants"}
 
-#: The registry shares its host, and so its certificate, with that of the system's images.
-PORT = 8443
-REGISTRY = f"{SYSTEM_REGISTRY}:{PORT}"
 #: Go's JSON, which the kubelet hashes, and the form of containerd's login each escape some of these characters.
 PASSWORD = 'p<w>&"é\n+%1'
 #: The options of `kubectl create secret docker-registry`, by the Secret's name. The kubelet's hash covers an email
@@ -77,91 +64,10 @@ def image_name(repository: str) -> str:
     return f"{REGISTRY}/{repository}:1"
 
 
-# --- The registry and the credential provider
-
-
-class PrivateRegistry:
-    """A WSGI application with one image in each repository, and Basic authentication."""
-
-    def __init__(self) -> None:
-        repositories = (*HELD_BEFORE_INSTALL, *HELD_AFTER_INSTALL, WARM_UP_REPOSITORY)
-        self._images = {repository: pause_image(repository.encode()) for repository in repositories}
-        self.is_down = False
-
-    def __call__(self, environ: Mapping[str, Any], start_response: Callable[..., object]) -> list[bytes]:
-        status, headers, body = self._choose_response(environ["PATH_INFO"], environ.get("HTTP_AUTHORIZATION", ""))
-        # The server outlives each test, so a connection that containerd kept open would count as that test's leak.
-        headers |= {"Content-Length": str(len(body)), "Connection": "close"}
-        start_response(f"{status} {responses[status]}", list(headers.items()))
-        return [] if environ["REQUEST_METHOD"] == "HEAD" else [body]
-
-    def _choose_response(self, path: str, authorization: str) -> tuple[int, dict[str, str], bytes]:
-        if self.is_down:
-            return 503, {}, b""
-
-        repository, _kind, reference = path.removeprefix("/v2/").rsplit("/", 2)
-        login = base64.b64decode(authorization.removeprefix("Basic ")).decode()
-        if not may_read(login, repository):
-            return 401, {"WWW-Authenticate": 'Basic realm="test"'}, b""
-
-        image = self._images[repository]
-        blobs_by_reference = {"1": image.top} | {str(digest): blob for digest, blob in image.blobs.items()}
-        if reference not in blobs_by_reference:
-            return 404, {}, b""
-        blob = blobs_by_reference[reference]
-        return 200, {"Content-Type": blob.media_type, "Docker-Content-Digest": str(blob.digest)}, blob.content
-
-
 def may_read(login: str, repository: str) -> bool:
     if repository in NODE_TOKEN_REPOSITORIES:
         return login.startswith((f"cloud:{HOLDER}-", f"cloud:{PULLER}-"))
     return repository.endswith("/public") or login == f"team:{PASSWORD}"
-
-
-@contextmanager
-def running_registry(cluster: Cluster) -> Iterator[PrivateRegistry]:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(cluster.system.certificate, cluster.system.key)
-    with cluster.system.namespace.entered():
-        listener = socket.create_server((cluster.system.namespace.address, PORT))
-
-    registry = PrivateRegistry()
-    environ = {"SERVER_NAME": SYSTEM_REGISTRY}  # or the server would look up its name
-    server = WSGIServer(listener, registry, spawn=Pool(), log=None, environ=environ, **tls_options(context))
-    server.start()
-    try:
-        yield registry
-    finally:
-        server.stop(0)
-
-
-def install_credential_provider(node: Node) -> None:
-    """Let the node's kubelet get a new token for each pull below `cloud/`. Restarts the kubelet."""
-    api_version = "credentialprovider.kubelet.k8s.io/v1"
-    response = {
-        "apiVersion": api_version,
-        "kind": "CredentialProviderResponse",
-        "cacheKeyType": "Image",
-        "cacheDuration": "0s",
-        "auth": {f"{REGISTRY}/cloud": {"username": "cloud", "password": f"{node.name}-$(date +%s%N)"}},
-    }
-    program = node.root / "etc/cloud"
-    program.write_text(f"#!/bin/sh\ncat >/dev/null\ncat <<END\n{json.dumps(response)}\nEND\n")
-    program.chmod(0o755)
-
-    provider = {
-        "name": program.name,
-        "apiVersion": api_version,
-        "matchImages": [f"{REGISTRY}/cloud"],
-        "defaultCacheDuration": "0s",
-    }
-    config = {"apiVersion": "kubelet.config.k8s.io/v1", "kind": "CredentialProviderConfig", "providers": [provider]}
-    (node.root / "etc/providers.json").write_text(json.dumps(config))
-
-    flags = "--image-credential-provider-config=/etc/providers.json --image-credential-provider-bin-dir=/etc"
-    flags_file = node.root / "var/lib/kubelet/kubeadm-flags.env"
-    flags_file.write_text(flags_file.read_text().replace('="', f'="{flags} ', 1))
-    node.run("systemctl", "restart", "kubelet")
 
 
 # --- Pods
@@ -211,7 +117,9 @@ def cluster() -> Iterator[Cluster]:
 @pytest.fixture(scope="module", autouse=True)
 def outage(cluster: Cluster) -> Iterator[None]:
     """The holder has all images, the chart runs with its default values, and the registry is down."""
-    with running_registry(cluster) as registry:
+    repositories = (*HELD_BEFORE_INSTALL, *HELD_AFTER_INSTALL, WARM_UP_REPOSITORY)
+    registry = TenantsRegistry({repository: pause_image(repository.encode()) for repository in repositories}, may_read)
+    with running_registry(cluster, registry):
         for repository, secret in HELD_BEFORE_INSTALL.items():
             assert_pod_starts(cluster, HOLDER, repository, secret)
         for node in (PULLER, STRANGER):

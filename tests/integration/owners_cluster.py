@@ -7,16 +7,18 @@ The owner's pod runs on `holder`. Other pods then try to get the same image on `
 import hashlib
 import json
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
+from lab.nodes.containerd import Release
 from lab.nodes.holders import wait_until_granted, wait_until_served
 from lab.nodes.image import Image
 from lab.nodes.lab import Lab
 from lab.nodes.node import Node
 from lab.nodes.upstream import LOGIN
 from lab.waiting import wait_until
-from tests.integration.chart_nodes import routes_file, try_pull
+from tests.integration.chart_nodes import chart_lab, routes_file, try_pull
 from tests.integration.scripted import HOST, ScriptedRegistry
 
 POOLS = {"holder": "usual", "node": "usual", "outsider": "other"}
@@ -76,6 +78,19 @@ class OwnersCluster:
         draft = _kubelet_directory(self.holder) / "record.tmp"
         draft.write_text(json.dumps(record))
         draft.rename(_records_directory(self.holder) / f"sha256-{_sha256(image.config.digest)}")
+
+
+@contextmanager
+def installed_cluster(release: Release) -> Iterator[OwnersCluster]:
+    """Yield a cluster whose containerds and mirrors run."""
+    with chart_lab(release, list(POOLS)) as lab:
+        owners = OwnersCluster(lab)
+        lab.start_containerds()
+        owners.install()
+        yield owners
+
+        for node in lab.nodes.values():
+            node.rykte.watch_hosts.kill()  # a stop would restore each of the many files
 
 
 def by_digest(name: str, digest: str) -> str:

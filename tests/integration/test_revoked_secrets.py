@@ -11,8 +11,8 @@ from lab.nodes.containerd import Release
 from lab.nodes.node import Node
 from lab.nodes.upstream import LOGIN
 from lab.waiting import wait_until
-from tests.integration.chart_nodes import chart_lab, is_containerd_1, try_pull
-from tests.integration.owners_cluster import POOLS, OwnersCluster, by_digest, explain_outage
+from tests.integration.chart_nodes import is_containerd_1, try_pull
+from tests.integration.owners_cluster import OwnersCluster, by_digest, explain_outage, installed_cluster
 
 #: Harbor responds with this status if a policy blocks an image.
 BLOCKED = 412
@@ -20,14 +20,8 @@ BLOCKED = 412
 
 @pytest.fixture
 def owners(release: Release) -> Iterator[OwnersCluster]:
-    with chart_lab(release, list(POOLS)) as lab:
-        owners = OwnersCluster(lab)
-        lab.start_containerds()
-        owners.install()
+    with installed_cluster(release) as owners:
         yield owners
-
-        for node in lab.nodes.values():
-            node.rykte.watch_hosts.kill()  # a stop would restore each of the many files
 
 
 def wait_until_withdrawn(name: str, *, holder: Node) -> None:
