@@ -1,9 +1,11 @@
 """What this node knows about the image that it has for a tag: how recent it is, and whether the tag has moved on.
 
-In an outage, nodes may have different digests for the same tag. Each keeps up to three times for its own:
+In an outage, nodes may have different digests for the same tag. Each keeps up to four times for its own:
 
 - Its *confirmation*: when the registry last resolved the tag to this digest. The latest confirmation wins.
-- Its *mark*: when the registry confirmed another digest to a peer (`moves.py`). A winner with a later mark is refused.
+- Its *mark*: when the registry gave another digest to any node (`moves.py`). A winner with a later mark is refused.
+- When it was *superseded*: the same, but only if a node has stored that other image. A mark alone may come from a push
+  that nobody can pull, so it is no reason to delete a name or to fire an alert.
 - In an air gap, its *import*: when the operator set the tag on this node (`imports.py`). That counts as a confirmation.
 
 The timestamp of containerd's image record can't serve as a confirmation. An import changes it too, and so does a pull
@@ -32,6 +34,8 @@ from app.oci.key import Digest, Key, has_repository
 from app.oci.platform import own_platform
 from app.source import TagState
 
+#: The events that only news can cause. The mirror never infers them.
+_EVENTS_FROM_NEWS = TagEvent.OUTDATED, TagEvent.SUPERSEDED
 #: The value of a label which records that its event has never happened. Only `_to_label` and `time_of` know it.
 _LABEL_FOR_NEVER = 0.0
 #: A confirmation that lies at most this far in the future is still taken for a recent one.
@@ -81,6 +85,18 @@ class Confirmations:
             is_import=self.imported_at(tag, image) is not None,
             is_native=is_air_gap and self.store.config_for(digest, own_platform()) is not None,
         )
+
+    def is_superseded(self, tag: Key, image: Image) -> bool:
+        """Return whether a node has stored another image for the tag, which the registry has confirmed after this."""
+        digest = image.target.digest
+        superseded_at = self.time_of(TagEvent.SUPERSEDED, tag, digest)
+
+        # An earlier version, to which the node may have been rolled back meanwhile, deletes only the mark.
+        if superseded_at is None or self.time_of(TagEvent.OUTDATED, tag, digest) is None:
+            return False
+
+        age_s = self.age_s(tag, image)
+        return age_s is None or self.clock() - age_s < superseded_at
 
     def imported_at(self, tag: Key, image: Image) -> float | None:
         """Return when the operator has set this tag on this node. None if a pull has, or if this is no air gap."""
@@ -142,15 +158,15 @@ class Confirmations:
         else:
             self._update_label(event, tag, digest)
 
-    def settle_mark(self, tag: Key, digest: Digest) -> float | None:
+    def settle_mark(self, tag: Key, digest: Digest, event: TagEvent = TagEvent.OUTDATED) -> float | None:
         """Return the time of the image's mark, if it has one. One in the future is first moved to the present.
 
         After the clock was set back, such a mark would outdate every confirmation until the clock has caught up.
         """
-        marked_at = self.time_of(TagEvent.OUTDATED, tag, digest)
+        marked_at = self.time_of(event, tag, digest)
         if marked_at is not None and marked_at > round(self.clock(), 3):
             marked_at = self.clock()
-            self.record_time(TagEvent.OUTDATED, tag, digest, marked_at)
+            self.record_time(event, tag, digest, marked_at)
         return marked_at
 
     def settle_guess(self, digest: Digest) -> None:
@@ -233,6 +249,6 @@ class Confirmations:
 def _to_label(event: TagEvent, at: float | None) -> float | None:
     """Return the value of the label that records this time, or None if the manifest shall have no such label."""
     # Without a label, a restarted mirror would infer a confirmation or an import. It never infers a mark.
-    if at is None and event is not TagEvent.OUTDATED:
+    if at is None and event not in _EVENTS_FROM_NEWS:
         return _LABEL_FOR_NEVER
     return at

@@ -32,6 +32,7 @@ from app.limited_dict import LimitedDict
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key
 from app.oci.platform import ANY_PLATFORM, own_platform
+from app.signals import Signal
 from app.tags.confirmations import Confirmations
 from app.tags.news import TOPIC, Holders, News, NewsBoard, Subject, decode, draw_delay_s, encode, platform_id
 
@@ -62,6 +63,10 @@ class TagMoves:
     clock: Callable[[], float]
 
     def __post_init__(self) -> None:
+        #: `Confirmations.is_superseded` holds for this node's image for the tag. Sent in the background, whenever the
+        #: tag's record or its news change, and for each such tag at the start. Early news never causes it.
+        self.image_superseded: Signal[[Key, Digest]] = Signal()
+
         self._store = self.confirmations.store
         self._board = NewsBoard()
         #: The tags to compare with the latest news, each with whether this node has got a confirmation of it.
@@ -119,14 +124,16 @@ class TagMoves:
         digest = image.target.digest
         age_s = self.confirmations.age_s(tag, image)
         confirmed_at = -inf if age_s is None else self.clock() - age_s
-        marked_at = self._marked_at(tag, digest)
 
         latest, is_same_image = self._latest_news(tag, digest)
-        if latest is not None and latest.confirmed_at > (-inf if marked_at is None else marked_at):
+        for event in TagEvent.OUTDATED, TagEvent.SUPERSEDED:
+            marked_at = self._marked_at(tag, digest, event)
+            if latest is None or (marked_at is not None and latest.confirmed_at <= marked_at):
+                continue
             if is_same_image:
-                self._set_mark(tag, digest, None)
+                self._set_mark(tag, digest, event, None)
             elif latest.confirmed_at > confirmed_at:
-                self._set_mark(tag, digest, latest.confirmed_at)
+                self._set_mark(tag, digest, event, latest.confirmed_at)
             else:
                 # The sender has not heard of our confirmation, and its image has no mark.
                 is_confirmed = True
@@ -137,6 +144,9 @@ class TagMoves:
             stored_at = self._to_monotonic(manifest.committed_at) if manifest and manifest.committed_at else -inf
             news = self._own_news(tag, digest, confirmed_at)
             self._plan_broadcast(tag, _PlannedBroadcast(digest, news, stored_at), earliest_at=self.clock())
+
+        if self.confirmations.is_superseded(tag, image):
+            self.image_superseded.send(tag, digest)
 
     def _latest_news(self, tag: Key, digest: Digest) -> tuple[News | None, bool]:
         """Return the latest news that concerns this node's image for the tag, and whether it names that very image."""
@@ -173,7 +183,7 @@ class TagMoves:
 
     def _broadcast_if_news(self, tag: Key, planned: _PlannedBroadcast) -> bool:
         """Send, drop or put off a broadcast that is due. Returns False if it has to wait for the gossip's budget."""
-        marked_at = self._marked_at(tag, planned.digest)
+        marked_at = self._marked_at(tag, planned.digest, TagEvent.OUTDATED)
         agreeing = self.directory.peers_showing(tag, planned.digest)
         holders = Holders(
             differ=any(member.name not in agreeing for member in self.directory.candidates(tag.fingerprint)),
@@ -196,13 +206,13 @@ class TagMoves:
 
     # -- the mark, which the store keeps by the wall clock --
 
-    def _marked_at(self, tag: Key, digest: Digest) -> float | None:
-        marked_at = self.confirmations.settle_mark(tag, digest)
+    def _marked_at(self, tag: Key, digest: Digest, event: TagEvent) -> float | None:
+        marked_at = self.confirmations.settle_mark(tag, digest, event)
         return None if marked_at is None else self._to_monotonic(marked_at)
 
     def _to_monotonic(self, unix_time: float) -> float:
         return self.clock() - (self.confirmations.clock() - unix_time)
 
-    def _set_mark(self, tag: Key, digest: Digest, at: float | None) -> None:
+    def _set_mark(self, tag: Key, digest: Digest, event: TagEvent, at: float | None) -> None:
         wall_time = None if at is None else self.confirmations.clock() - (self.clock() - at)
-        self.confirmations.record_time(TagEvent.OUTDATED, tag, digest, wall_time)
+        self.confirmations.record_time(event, tag, digest, wall_time)
