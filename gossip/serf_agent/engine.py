@@ -195,10 +195,18 @@ class SerfAgentEngine:
 
         self._has_left = True
         self._has_unsent_tags = False
+        connection = self._connection
+
+        # The program may have broadcast something just now, which it can't repeat. That gets up to half of the time.
+        ends_at = time.monotonic() + timeout_s
+        sender = gevent.spawn(self._send_unsent, connection)
+        self._greenlets.append(sender)
+        sender.join(timeout_s / 2)
         self._unsent_broadcasts.clear()
 
         try:
-            reply = self._connection.call("tags", self._members.goodbye_request(), timeout_s)
+            remaining_s = max(timeout_s / 2, ends_at - time.monotonic())
+            reply = connection.call("tags", self._members.goodbye_request(), remaining_s)
         except Unreachable as error:
             self._notify(Notice("warning", "serf agent could not announce the leave", (("error", str(error)),)))
             return False

@@ -283,6 +283,17 @@ class MembershipSuite:
         assert pair.at_one.count("left", "two") == 1
         assert pair.at_one.count("failed", "two") == 0
 
+    def test_broadcasts_just_before_a_leave_arrive(self, harness: Harness, pair: JoinedPair) -> None:
+        payloads = [b"%036d" % number for number in range(64)]  # as many and as long as a mirror's last news
+        for payload in payloads:
+            pair.two.broadcast(TOPIC, payload)
+
+        assert pair.two.leave(5.0)
+        pair.two.stop()
+
+        expected = {(TOPIC, payload) for payload in payloads}
+        wait_for_value(harness, "the payloads at one", lambda: set(pair.at_one.payloads), expected)
+
     def test_leaving_without_other_members_succeeds(self, harness: Harness) -> None:
         node = start_node(harness, "alone")
 
