@@ -31,7 +31,8 @@ Terms:
   blob's *file*, which can therefore exist without a record in ours.
 - *lease*: protects a pull's blobs from the collector until the pull ends, even those that we have dropped.
 - *reserve*: the disk space that we leave free. If less is free, the difference is the *shortage*.
-- *latest image*: the one that was pulled last from its repository. The older ones are *replaced*.
+- *latest image*: the one that was pulled last from its repository. An older one is *replaced* if no container
+  uses it.
 - *part* (from `app/pulls`): a manifest, config or layer of a pull.
 - *store* (from `app/content`): our view of containerd's blobs (`contents`), and of its images (`inventory`). An image
   appears there when containerd *names* it, after its pull has succeeded.

@@ -68,8 +68,9 @@ class Dropper:
     def _choose_layers(self, need: room.SpaceNeed, kept_sizes: Mapping[Digest, int]) -> frozenset[Digest]:
         being_pulled = self._parts_of_unfinished_pulls()
         dropped = self._dropped_bytes_on_disk(kept_sizes.keys(), being_pulled)
-        latest = self.linker.latest_layers()
-        tiers = room.drop_tiers(need, kept=kept_sizes.keys(), latest=latest, being_pulled=being_pulled, dropped=dropped)
+        kept = kept_sizes.keys()
+        replaced = self._replaced_layers(kept)
+        tiers = room.drop_tiers(need, kept=kept, replaced=replaced, being_pulled=being_pulled, dropped=dropped)
 
         chosen = set[Digest]()
         chosen_bytes = 0
@@ -87,6 +88,16 @@ class Dropper:
         return frozenset(chosen)
 
     # -- the facts for the rules --
+
+    def _replaced_layers(self, kept: Set[Digest]) -> Set[Digest]:
+        """Return the kept layers that only replaced images have."""
+        older = kept - self.linker.latest_layers()
+        if not older:
+            return older
+
+        # A node may run `db:15` beside `db:16`. As a replaced image, it would lose even the cluster's last copy first.
+        used = self.linker.used_layers()
+        return set() if used is None else older - used
 
     def _spareness(self, layer: Digest) -> room.Spareness:
         """Return the layer's spareness in the repository that needs it most, since no other one can stand in."""

@@ -107,26 +107,25 @@ class DroppedBytes(NamedTuple):
 
 
 def drop_tiers(
-    need: SpaceNeed, *, kept: Set[Digest], latest: Set[Digest], being_pulled: Set[Digest], dropped: DroppedBytes
+    need: SpaceNeed, *, kept: Set[Digest], replaced: Set[Digest], being_pulled: Set[Digest], dropped: DroppedBytes
 ) -> list[Tier]:
     """Return the kept layers in tiers, in the order in which they go.
 
-    `latest` has the layers of the latest images, and `being_pulled` the parts of unfinished pulls.
+    `replaced` has the layers that only replaced images have, and `being_pulled` the parts of unfinished pulls.
     """
     idle = kept - being_pulled
-    replaced = idle - latest
     goal_bytes = need.shortage_after_downloads - dropped.in_finished_pulls
     urgent_goal_bytes = need.shortage_now - dropped.in_finished_pulls - dropped.in_unfinished_pulls
 
     return [
-        # Replaced images go first, since they probably run no longer. We begin with the layers that leave the disk full
+        # Replaced images go first, since no container uses them. We begin with the layers that leave the disk full
         # enough for the kubelet to remove unused images. If every drop freed more, those images would pile up until
         # only the layers of running images are left to drop. In the module's example, with 15.4 GB free, a layer of
         # 0.3 GB goes in this tier (15.7 GB free), and one of 2 GB does not (17.4 GB).
-        Tier(replaced, goal_bytes, excess_limit_bytes=need.excess_limit_bytes),
-        # If that is not enough, the larger ones follow, and then the layers of the latest images.
-        Tier(replaced, goal_bytes),
-        Tier(idle & latest, goal_bytes),
+        Tier(idle & replaced, goal_bytes, excess_limit_bytes=need.excess_limit_bytes),
+        # If that is not enough, the larger ones follow, and then the layers of the other images.
+        Tier(idle & replaced, goal_bytes),
+        Tier(idle - replaced, goal_bytes),
         # containerd deletes a pull's layer only when the pull ends, so dropping it makes no room for the downloads.
         # It goes only if the disk is too full already, and the earlier drops won't mend that.
         Tier(kept & being_pulled, urgent_goal_bytes),

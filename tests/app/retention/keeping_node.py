@@ -17,7 +17,7 @@ from types import SimpleNamespace
 from gevent.event import Event
 
 from app.content.containerd.records import Links
-from app.content.values import Disk, Image, NotFound, StoreUnavailable
+from app.content.values import Disk, Image, NotFound, Sandbox, StoreUnavailable
 from app.oci.admission import Admission
 from app.oci.key import Digest, Key, parse_image_name
 from app.pulls.table import Pulls
@@ -56,6 +56,13 @@ class StoreOnDisk(FakeStore):
         self._bytes_of_other_files = 0
         #: The blobs that only another namespace of containerd had, and to which the mirror has given a record in ours.
         self.adopted: set[Digest] = set()
+        #: What CRI lists, or None if that call fails. The first pod is the mirror's own.
+        self.pods: list[Sandbox] | None = [Sandbox(created_at=0.0, is_workload=False, images=frozenset())]
+
+    def sandboxes(self) -> list[Sandbox]:
+        if self.pods is None:
+            raise StoreUnavailable("containerd refuses")
+        return self.pods
 
     def adopt(self, digest: Digest, _size: int) -> None:
         self.adopted.add(digest)

@@ -4,7 +4,7 @@ The mirror *keeps* layers that containerd would delete after unpacking, so that 
 layers must not make the kubelet evict pods, which it does below 25 % free in these tests. So below 25.5 % free, the
 *reserve*, the mirror *drops* kept layers: it lets containerd delete them. It drops them in this order:
 
-- First the layers of *replaced* images, after which a later image was pulled from the same repository.
+- First the layers of *replaced* images: no container uses them, and their repository has a later image.
 - Then the layers of the other images, and last the layers of running pulls.
 - Within each group, first the layers with the most other holders. Of a layer's repositories, the one with the fewest
   counts.
@@ -18,7 +18,7 @@ import re
 
 import pytest
 
-from app.content.values import Image
+from app.content.values import Image, Sandbox
 from app.oci.key import Key
 from lab.fakes.permissive import make_admission
 from lab.images import TestImage, build_image
@@ -94,6 +94,29 @@ def test_a_replaced_image_goes_before_an_older_image_with_more_holders(node: Kee
     _fill_disk_and_let_mirror_drop(node, free_percent=20)
     assert _still_on_disk(node, without_successor, replaced, latest) == [latest]
     assert node.metric_values()["dropped_layers"] == 1
+
+
+@pytest.mark.parametrize("is_named_by_config", [True, False], ids=["CRI names its config", "CRI names its manifest"])
+def test_an_older_image_that_a_container_uses_is_not_replaced(node: KeepingNode, is_named_by_config: bool) -> None:
+    last_copy = node.pull(_layer(b"a"), repository="db")
+    spare = node.pull(_layer(b"b"), other_holders=1, repository="db")
+    image_ref = last_copy.config.digest if is_named_by_config else last_copy.digest
+    node.store.pods.append(Sandbox(created_at=0.0, is_workload=True, images=frozenset({image_ref})))
+
+    _fill_disk_and_let_mirror_drop(node, free_percent=20)
+
+    assert _still_on_disk(node, last_copy, spare) == [last_copy]
+
+
+@pytest.mark.parametrize("pods", [None, []], ids=["the call fails", "CRI runs nothing on this node"])
+def test_no_image_is_replaced_if_cri_cannot_tell_which_are_used(node: KeepingNode, pods: list[Sandbox] | None) -> None:
+    last_copy = node.pull(_layer(b"a"), repository="db")
+    spare = node.pull(_layer(b"b"), other_holders=1, repository="db")
+    node.store.pods = pods
+
+    _fill_disk_and_let_mirror_drop(node, free_percent=20)
+
+    assert _still_on_disk(node, last_copy, spare) == [last_copy]
 
 
 def test_an_old_release_that_is_pulled_again_is_no_longer_replaced(node: KeepingNode) -> None:
