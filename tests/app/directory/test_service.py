@@ -19,7 +19,7 @@ from gevent.event import Event
 from structlog.testing import capture_logs
 
 from app.directory import DirectoryError
-from app.directory.announcer import MAX_BURST_DELTAS
+from app.directory.announcer import MAX_BORROWED_TOKENS, MAX_BURST_DELTAS
 from app.directory.antientropy import COMPARE, FILTERS, encode_compare, encode_wanted
 from app.directory.bloom import HASHES, MAX_KEYS, MIN_LOG2
 from app.directory.service import DirectoryService
@@ -316,13 +316,13 @@ def test_an_overfull_filter_shows_no_digest(cluster: Cluster, holder: Node, key_
     assert seeker.service.peers_showing(tag, digest) == showing
 
 
-def test_other_broadcasts_reach_the_peers_within_the_budget_of_the_deltas(seeker: Node, holder: Node) -> None:
+def test_other_broadcasts_may_overdraw_the_budget_of_the_deltas_up_to_a_limit(seeker: Node, holder: Node) -> None:
     received = []
     seeker.service.broadcast_received.connect(lambda *broadcast: received.append(broadcast))
 
     sent_count = sum(holder.service.try_broadcast("other", b"news") for _ in range(3 * MAX_BURST_DELTAS))
 
-    assert MAX_BURST_DELTAS / 4 < sent_count < MAX_BURST_DELTAS
+    assert MAX_BURST_DELTAS < sent_count <= MAX_BURST_DELTAS + MAX_BORROWED_TOKENS
     strict_wait_until_equal("the received broadcasts", lambda: received, [("other", b"news")] * sent_count)
 
 
