@@ -66,6 +66,8 @@ class NameRecorder:
         self.tag_resolved: Signal[[Key, Digest]] = Signal()
         #: A pull has stored the image that the registry has given for this tag.
         self.tag_confirmed: Signal[[Key]] = Signal()
+        #: The registry has given this digest for this tag, to a pull that began at this time and may still fail.
+        self.digest_given: Signal[[Key, Digest, float]] = Signal()
 
         self.refused = RefusedNames(self.resolver.policies, self.clock)
         self._registries = self.resolver.registries
@@ -73,6 +75,8 @@ class NameRecorder:
 
     def record_request(self, query: Query) -> None:
         """Call this before serving or declining a request, while the pull has not changed the store yet."""
+        if query.kind is Kind.MANIFEST and query.is_download and query.client.acts_like_containerd:
+            self._record_manifest_download(query.key)
         if not _begins_ordinary_pull(query):
             return
 
@@ -80,6 +84,21 @@ class NameRecorder:
             self.logins.record_pull_start(query.key)
         if isinstance(query.key.reference, Digest):
             self.confirmations.settle_guess(query.key.reference)
+
+    def _record_manifest_download(self, manifest: Key) -> None:
+        """Report the digest that the registry has given for a tag, if this download shows it. May block briefly."""
+        digest = manifest.reference
+        if not isinstance(digest, Digest) or self.confirmations.air_gaps.has(manifest.registry):
+            return
+
+        # A tag that no node has can't have an old image, so its pull need not wait while we read the leases.
+        if not any(map(self.resolver.images.has_holder, self.pulls.names.requested_tags(manifest.repository_name))):
+            return
+
+        if found := self.pulls.leases.find_resolved_tag(manifest):
+            tag, pull_began_at = found
+            if not self._resolutions.has_resolved_since(tag, digest, pull_began_at):
+                self.digest_given.send(tag, digest, pull_began_at)
 
     def record_login(self, download: Query, client: SecretSource) -> None:
         """Learn with which secret a manifest is downloaded, if that can earn a grant. Blocks for the login."""

@@ -4,12 +4,17 @@ Suppose that 100 nodes have `app:main` from Monday, and one has pulled Tuesday's
 move, its restart would let an outage start Monday's image. So it broadcasts its confirmation (`news.py`), and the 100
 *mark* their image with that time. If the tag moves back, the next broadcast deletes their marks.
 
+A rollout can overload the registry, so that Tuesday's pull breaks off. The mirror therefore sends *early news* as soon
+as that pull requests its manifest. It marks Monday's image too. But Tuesday's push may be broken, so Monday's image
+counts as *superseded* only after the ordinary news that a node has stored the new one.
+
 A mark never chooses an image. It only makes the cluster refuse one (`app/fetch/search/tag_comparison.py`).
 
 The news has gaps, in which an outage can still give the old image:
 
 - A move is announced within 2 s, and later if the gossip is busy or the tag moves more than four times a minute. Until
-  then, only the new image's holder knows of it. Nobody hears of it if that mirror stops first.
+  then, only the puller knows of it. Nobody hears of it if that mirror crashes first.
+- There is no early news if the pull may be that of another name (`Leases.find_resolved_tag`).
 - A holder misses it if its mirror is down or cut off at that moment.
 - An image that was pulled without a mirror is not announced. A pull by digest or under another tag moves no tag.
 
@@ -17,11 +22,12 @@ After a partition, a stock Serf agent can also deliver the news minutes late, an
 """
 
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
 from random import Random
 from typing import NamedTuple
+
+import gevent
 
 from app.access.access import Access
 from app.background import BackgroundTask, in_turns
@@ -40,15 +46,33 @@ from app.tags.news import TOPIC, Holders, News, NewsBoard, Subject, decode, draw
 _MAX_PLATFORMS = 16
 #: If the gossip's budget is used up, a broadcast waits this long. The budget grows by one broadcast a second.
 _BUDGET_DELAY_S = 1.0
+#: A stopping mirror sends the news of this many of its latest pulls. The gossip's goodbye has no time for more.
+_MAX_LAST_BROADCASTS = 64
+#: How long a stopping mirror may take to find out what it has to tell.
+_LAST_COMPARISON_TIMEOUT_S = 0.5
 
 
 class _PlannedBroadcast(NamedTuple):
     """A confirmation that may be news. It outlasts its image, which the kubelet may delete at once."""
 
+    tag: Key
     digest: Digest
     news: list[News]  # one for each platform
-    stored_at: float  # when this node has got the image's manifest
+    manifest_at: float  # when this node has got the image's manifest, or for early news has requested it
+    is_early: bool = False
     due_at: float = 0.0
+
+    @property
+    def key(self) -> tuple[Key, bool]:
+        """A later plan replaces an earlier one with the same key."""
+        return self.tag, self.is_early
+
+
+class _Verdict(NamedTuple):
+    """News that concerns this node's image for a tag."""
+
+    confirmed_at: float
+    is_same_image: bool
 
 
 @dataclass(eq=False)
@@ -71,14 +95,28 @@ class TagMoves:
         self._board = NewsBoard()
         #: The tags to compare with the latest news, each with whether this node has got a confirmation of it.
         self._changed: LimitedDict[Key, bool] = LimitedDict(MAX_IMAGE_NAMES)
-        self._planned: LimitedDict[Key, _PlannedBroadcast] = LimitedDict(MAX_IMAGE_NAMES)
+        self._planned: LimitedDict[tuple[Key, bool], _PlannedBroadcast] = LimitedDict(MAX_IMAGE_NAMES)
+        #: It marks this node's own image at once, and also if no peer needs a broadcast.
+        self._own_early_news: LimitedDict[Key, News] = LimitedDict(MAX_IMAGE_NAMES)
         self._task = BackgroundTask("tag moves", self._run, retry_s=_BUDGET_DELAY_S)
 
     def start(self) -> None:
         self._task.start()
+        self.directory.first_sync.rawlink(lambda _event: self._task.wake())
 
     def stop(self) -> None:
         self._task.stop()
+
+    def send_waiting_news(self) -> None:
+        """Broadcast all news now, whatever its delay and the budget. Call this before the node leaves the gossip."""
+        with gevent.Timeout(_LAST_COMPARISON_TIMEOUT_S, exception=False):
+            self._compare_changed_tags()
+
+        for planned in list(self._planned.values())[-_MAX_LAST_BROADCASTS:]:
+            for news in self._unsent_news(planned):
+                self.directory.broadcast(TOPIC, encode(news, self.access.disguise, self.clock()))
+                self._record_news(news)
+        self._planned.clear()
 
     # -- events. None of them blocks --
 
@@ -86,6 +124,20 @@ class TagMoves:
         """Call this when a pull from the registry, or an import, has set this node's image for the tag."""
         self._changed[tag] = True
         self._task.wake()
+
+    def record_digest(self, tag: Key, digest: Digest, confirmed_at: float) -> None:
+        """Call this when the registry has given a pull this digest for the tag, and the image is not stored yet."""
+        # A pull that has waited for a download slot may bring an older digest than the last one did.
+        known = self._own_early_news.get(tag)
+        if known is not None and known.confirmed_at >= confirmed_at:
+            return
+
+        news = News(Subject.of_early_news(tag.fingerprint), digest.fingerprint, confirmed_at)
+        self._own_early_news[tag] = news
+        if self._may_name(tag):
+            planned = _PlannedBroadcast(tag, digest, [news], manifest_at=confirmed_at, is_early=True)
+            self._plan_broadcast(planned, earliest_at=self.clock())
+        self.record_change(tag)
 
     def record_change(self, tag: Key) -> None:
         """Call this when the tag's record has changed. A slow pull can store an image after the news of the next."""
@@ -105,18 +157,25 @@ class TagMoves:
     # -- the background work --
 
     def _run(self) -> float:
-        self.directory.first_sync.wait()  # until then, no peer seems to have another image
+        self._compare_changed_tags()
 
-        changed = list(self._changed.items())
-        self._changed.clear()
-        for tag, is_confirmed in in_turns(changed):
-            with suppress(StoreError):  # the image is gone
-                self._compare_with_news(tag, is_confirmed=is_confirmed)
+        # Before the first filters have arrived, no peer seems to have another image.
+        if not self.directory.first_sync.is_set():
+            return inf
 
-        for tag, planned in in_turns(list(self._planned.items())):
-            if planned.due_at <= self.clock() and not self._broadcast_if_news(tag, planned):
+        for key in in_turns(list(self._planned)):
+            planned = self._planned.get(key)
+            if planned and planned.due_at <= self.clock() and not self._broadcast_if_news(planned):
                 return _BUDGET_DELAY_S
         return max(0.0, min((planned.due_at for planned in self._planned.values()), default=inf) - self.clock())
+
+    def _compare_changed_tags(self) -> None:
+        for tag in in_turns(list(self._changed)):
+            is_confirmed = self._changed.pop(tag, False)
+            try:
+                self._compare_with_news(tag, is_confirmed=is_confirmed)
+            except StoreError:  # the image is gone
+                self.directory.withdraw(tag.mark_fingerprint)
 
     def _compare_with_news(self, tag: Key, *, is_confirmed: bool) -> None:
         """Set or delete the mark of this node's image, and plan a broadcast if that image is the more recent one."""
@@ -125,40 +184,51 @@ class TagMoves:
         age_s = self.confirmations.age_s(tag, image)
         confirmed_at = -inf if age_s is None else self.clock() - age_s
 
-        latest, is_same_image = self._latest_news(tag, digest)
-        for event in TagEvent.OUTDATED, TagEvent.SUPERSEDED:
+        ordinary = self._ordinary_verdicts(tag, digest)
+        early = self._early_verdicts(tag, digest)
+        for event, verdicts in (TagEvent.OUTDATED, ordinary + early), (TagEvent.SUPERSEDED, ordinary):
+            latest = max(verdicts, default=None)
             marked_at = self._marked_at(tag, digest, event)
             if latest is None or (marked_at is not None and latest.confirmed_at <= marked_at):
                 continue
-            if is_same_image:
+            if latest.is_same_image:
                 self._set_mark(tag, digest, event, None)
             elif latest.confirmed_at > confirmed_at:
                 self._set_mark(tag, digest, event, latest.confirmed_at)
             else:
                 # The sender has not heard of our confirmation, and its image has no mark.
                 is_confirmed = True
+        self._advertise_mark(tag, digest)
 
-        # A peer could test guesses of an excluded name against its fingerprint.
-        if is_confirmed and age_s is not None and self.admission.exclusion_reason(tag, is_manifest=True) is None:
+        if is_confirmed and age_s is not None and self._may_name(tag):
             manifest = self._store.contents.get(digest)
             stored_at = self._to_monotonic(manifest.committed_at) if manifest and manifest.committed_at else -inf
             news = self._own_news(tag, digest, confirmed_at)
-            self._plan_broadcast(tag, _PlannedBroadcast(digest, news, stored_at), earliest_at=self.clock())
+            self._plan_broadcast(_PlannedBroadcast(tag, digest, news, manifest_at=stored_at), earliest_at=self.clock())
 
         if self.confirmations.is_superseded(tag, image):
             self.image_superseded.send(tag, digest)
 
-    def _latest_news(self, tag: Key, digest: Digest) -> tuple[News | None, bool]:
-        """Return the latest news that concerns this node's image for the tag, and whether it names that very image."""
-        candidates = []
+    def _may_name(self, tag: Key) -> bool:
+        """Return whether the peers may see the tag's fingerprints. They could test guesses of an excluded name."""
+        return self.admission.exclusion_reason(tag, is_manifest=True) is None
+
+    def _ordinary_verdicts(self, tag: Key, digest: Digest) -> list[_Verdict]:
+        verdicts = []
         if news := self._board.latest(Subject(tag.fingerprint, platform_id(ANY_PLATFORM))):
-            candidates.append((news, news.image == digest.fingerprint))
+            verdicts.append(_Verdict(news.confirmed_at, is_same_image=news.image == digest.fingerprint))
 
         # An import says nothing about the images for other platforms, which may come from archives of their own.
         news = self._board.latest(Subject(tag.fingerprint, platform_id(own_platform())))
         if news and (config := self._store.config_for(digest, own_platform())):
-            candidates.append((news, news.image == config.fingerprint))
-        return max(candidates, key=lambda each: each[0].confirmed_at, default=(None, False))
+            verdicts.append(_Verdict(news.confirmed_at, is_same_image=news.image == config.fingerprint))
+        return verdicts
+
+    def _early_verdicts(self, tag: Key, digest: Digest) -> list[_Verdict]:
+        """Return only those against the image. Early news deletes no mark, so a mistake in it gives no old image."""
+        early = self._board.latest(Subject.of_early_news(tag.fingerprint)), self._own_early_news.get(tag)
+        against = (news for news in early if news and news.image != digest.fingerprint)
+        return [_Verdict(news.confirmed_at, is_same_image=False) for news in against]
 
     def _own_news(self, tag: Key, digest: Digest, confirmed_at: float) -> list[News]:
         images: dict[str, Digest | None] = {ANY_PLATFORM: digest}
@@ -173,23 +243,17 @@ class TagMoves:
             if image is not None
         ]
 
-    def _plan_broadcast(self, tag: Key, planned: _PlannedBroadcast, earliest_at: float) -> None:
+    def _plan_broadcast(self, planned: _PlannedBroadcast, earliest_at: float) -> None:
         due_at = earliest_at + draw_delay_s(self.directory.cluster_size, self.rng)
 
         # Pulls that follow each other closely must not put the broadcast off for ever.
-        if earlier := self._planned.get(tag):
+        if earlier := self._planned.get(planned.key):
             due_at = min(due_at, earlier.due_at)
-        self._planned[tag] = planned._replace(due_at=due_at)
+        self._planned[planned.key] = planned._replace(due_at=due_at)
 
-    def _broadcast_if_news(self, tag: Key, planned: _PlannedBroadcast) -> bool:
+    def _broadcast_if_news(self, planned: _PlannedBroadcast) -> bool:
         """Send, drop or put off a broadcast that is due. Returns False if it has to wait for the gossip's budget."""
-        marked_at = self._marked_at(tag, planned.digest, TagEvent.OUTDATED)
-        agreeing = self.directory.peers_showing(tag, planned.digest)
-        holders = Holders(
-            differ=any(member.name not in agreeing for member in self.directory.candidates(tag.fingerprint)),
-            alone_since=-inf if agreeing else planned.stored_at,
-        )
-        unsent = [news for news in planned.news if self._board.is_news(news, holders, marked_at)]
+        unsent = self._unsent_news(planned)
 
         now = self.clock()
         allowed_at = max((self._board.next_broadcast_at(news.subject) for news in unsent), default=now)
@@ -199,16 +263,37 @@ class TagMoves:
                     return False
                 self._record_news(news)
 
-        del self._planned[tag]
+        del self._planned[planned.key]
         if allowed_at > now:
-            self._plan_broadcast(tag, planned, earliest_at=allowed_at)
+            self._plan_broadcast(planned, earliest_at=allowed_at)
         return True
+
+    def _unsent_news(self, planned: _PlannedBroadcast) -> list[News]:
+        """Return the part of a plan that is still news to the peers."""
+        tag = planned.tag
+        agreeing = self.directory.peers_showing(tag, planned.digest)
+        have_other_image = any(member.name not in agreeing for member in self.directory.candidates(tag.fingerprint))
+        holders = Holders(
+            differ=have_other_image or not self.directory.first_sync.is_set(),
+            alone_since=-inf if agreeing else planned.manifest_at,
+            have_mark=any(member.name in agreeing for member in self.directory.candidates(tag.mark_fingerprint)),
+        )
+        marked_at = self._marked_at(tag, planned.digest, TagEvent.OUTDATED)
+        return [news for news in planned.news if self._board.is_news(news, holders, marked_at)]
 
     # -- the mark, which the store keeps by the wall clock --
 
     def _marked_at(self, tag: Key, digest: Digest, event: TagEvent) -> float | None:
         marked_at = self.confirmations.settle_mark(tag, digest, event)
         return None if marked_at is None else self._to_monotonic(marked_at)
+
+    def _advertise_mark(self, tag: Key, digest: Digest) -> None:
+        """Show in the filter whether the image has a mark, so that the next node to confirm it tells us."""
+        if self._marked_at(tag, digest, TagEvent.OUTDATED) is not None and self._may_name(tag):
+            # All holders get their mark at the same moment. If they are many, the key is left to anti-entropy.
+            self.directory.announce(tag.mark_fingerprint, popularity_key=tag.fingerprint)
+        else:
+            self.directory.withdraw(tag.mark_fingerprint)
 
     def _to_monotonic(self, unix_time: float) -> float:
         return self.clock() - (self.confirmations.clock() - unix_time)

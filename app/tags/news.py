@@ -2,6 +2,9 @@
 
 Every pull confirms a tag, and 5,000 nodes may pull it at the same moment. So a confirmation is broadcast only if it is
 *news*: it contradicts the last broadcast about its tag, or a peer has another image and has not been told.
+
+*Early news* says that the registry has given a digest to a pull, which may never store that image. It has the form of
+ordinary news, for a platform that no node has. So mirrors that don't know this kind ignore it.
 """
 
 import struct
@@ -12,6 +15,7 @@ from typing import NamedTuple
 from zlib import crc32
 
 from app.limited_dict import LimitedDict
+from app.oci.platform import ANY_PLATFORM
 
 #: The gossip's name for these broadcasts.
 TOPIC = "rykte-moved"
@@ -24,8 +28,12 @@ _MAX_BURST = 4
 _BROADCAST_INTERVAL_S = 15.0
 #: While nodes wait to send the same news, the number of those whose wait is over grows by the factor e in this time.
 _DELAY_STEP_S = 0.25
-#: Maximum number of tags to remember. A forgotten one can cause another broadcast.
-_MAX_TAGS = 4096
+#: The same news is repeated after this time at the earliest. A deleted mark has left the filters by then.
+_REPETITION_DELAY_S = 120.0
+#: Maximum number of subjects to remember, which is two for a tag. A forgotten one can cause another broadcast.
+_MAX_SUBJECTS = 8192
+#: The platform of early news.
+_UNSTORED = "unstored"
 
 #: Returns the MAC of a text with each of the cluster's keys, in hex: `Access.disguise`.
 Macs = Callable[[str], list[str]]
@@ -36,6 +44,14 @@ class Subject(NamedTuple):
 
     tag: int  # its `Key.fingerprint`
     platform: int  # `platform_id`. A registry confirms a tag for all platforms, and an import for those that it has.
+
+    @classmethod
+    def of_early_news(cls, tag: int) -> "Subject":
+        return cls(tag, platform_id(_UNSTORED))
+
+    @property
+    def is_early(self) -> bool:
+        return self == Subject.of_early_news(self.tag)
 
 
 class News(NamedTuple):
@@ -90,15 +106,17 @@ class Holders(NamedTuple):
 
     #: Whether a peer may have another image than this node.
     differ: bool
-    #: If no peer shows this node's image, when this node has stored it.
+    #: If no peer shows this node's image, when this node has got it.
     alone_since: float = -inf
+    #: Whether a peer has this node's image with a mark.
+    have_mark: bool = False
 
 
 class NewsBoard:
     """The latest news about each subject that this node has heard or sent."""
 
     def __init__(self) -> None:
-        self._records: LimitedDict[Subject, _Record] = LimitedDict(_MAX_TAGS)
+        self._records: LimitedDict[Subject, _Record] = LimitedDict(_MAX_SUBJECTS)
 
     def latest(self, subject: Subject) -> News | None:
         record = self._records.get(subject)
@@ -121,11 +139,25 @@ class NewsBoard:
 
     def is_news(self, own: News, holders: Holders, marked_at: float | None) -> bool:
         """Return whether to broadcast this node's confirmation."""
+        if own.subject.is_early:
+            return self._is_early_news(own, holders)
+
         # The other holders of this image have the same mark, and the tag has now moved back.
         if marked_at is not None:
             return marked_at < own.confirmed_at
 
+        # A mirror that has just started has heard of no move, and sees only the right image after a rollback. Its peers
+        # would keep their marks, and refuse that image once this node is gone. So would a peer that was away.
+        # Case: `test_the_latest_image_starts_although_it_was_marked_once`.
         known = self._records.get(own.subject)
+        if holders.have_mark and (known is None or known.heard_at < own.confirmed_at - _REPETITION_DELAY_S):
+            return True
+
+        # Early news deletes no mark and supersedes no image, so the next stored image must settle what it has begun.
+        early = self.latest(Subject.of_early_news(own.subject.tag))
+        if early and (known.latest.confirmed_at if known else -inf) < early.confirmed_at < own.confirmed_at:
+            return True
+
         if known is None:
             return holders.differ
         if known.latest.image != own.image:
@@ -134,3 +166,16 @@ class NewsBoard:
         # The image had vanished from the cluster. Meanwhile, a new node may have confirmed the others' image without a
         # broadcast, since all holders agreed. Case: `test_an_image_that_returns_to_the_cluster_is_news_again`.
         return holders.differ and known.heard_at < holders.alone_since
+
+    def _is_early_news(self, own: News, holders: Holders) -> bool:
+        subjects = own.subject, Subject(own.subject.tag, platform_id(ANY_PLATFORM))
+        records = [record for subject in subjects if (record := self._records.get(subject))]
+        if not records:
+            return holders.differ
+
+        known = max(records, key=lambda record: record.latest.confirmed_at)
+        if known.latest.image != own.image:
+            return known.latest.confirmed_at < own.confirmed_at
+
+        # As for ordinary news, but no peer shows an image while it is downloaded, and each pull would repeat the news.
+        return holders.differ and known.heard_at < holders.alone_since - _REPETITION_DELAY_S

@@ -14,11 +14,16 @@ the test calls `pass_time`, unless it `keeps_running`.
 `test_confirming_parallel_pulls.py` has the cases with several pulls at once.
 """
 
+from dataclasses import replace
+
 import pytest
 
 from app.content.values import Image
+from app.names.decision import TagAction
+from app.oci.entry import Entry
+from app.oci.key import Digest, Key, Tag
 from app.outages.result import CheckResult
-from lab.images import TestImage
+from lab.images import TestImage, build_index
 from tests.app.names.resolving_node import (
     HOLDERS_CONFIRMATION_AGE_S,
     NAME,
@@ -28,6 +33,7 @@ from tests.app.names.resolving_node import (
     MakeNode,
     ResolvingNode,
     TagOutcome,
+    content_at_holder,
 )
 from tests.app.outages.check_results import GOT_401, GOT_404, GOT_DIGEST
 
@@ -37,6 +43,67 @@ NEVER_CONFIRMED = None
 @pytest.fixture
 def node(make_node: MakeNode) -> ResolvingNode:
     return make_node()
+
+
+# -- a request for a manifest shows which digest the registry has given --
+
+
+def _watch_given_digests(node: ResolvingNode) -> list[tuple[Key, Digest, float]]:
+    given = []
+    node.names.digest_given.connect(lambda *event: given.append(event))
+    return given
+
+
+def test_a_digest_is_dated_by_the_beginning_of_its_pull(node: ResolvingNode) -> None:
+    given = _watch_given_digests(node)
+    began_at = node.clock.now
+    node.begin_pull(keeps_running=True)
+    node.pass_time(100)
+
+    node.request_manifest(NEW_IMAGE)
+
+    assert given == [(TAG, NEW_IMAGE.digest, began_at)]
+
+
+@pytest.mark.parametrize(
+    ("other_reference", "is_reported"),
+    [
+        pytest.param(Tag("other"), False, id="another tag"),
+        pytest.param(NEW_IMAGE.digest, False, id="this digest"),
+        pytest.param(OLD_IMAGE.digest, True, id="another digest"),
+        pytest.param(TAG.reference, True, id="the same tag"),
+    ],
+)
+def test_a_digest_is_reported_only_if_no_other_name_fits(
+    node: ResolvingNode, other_reference: Tag | Digest, is_reported: bool
+) -> None:
+    given = _watch_given_digests(node)
+    node.begin_pull(keeps_running=True)
+    node.request_tag(replace(TAG, reference=other_reference), Entry.PLAIN)
+
+    node.request_manifest(NEW_IMAGE)
+
+    assert bool(given) is is_reported
+
+
+def test_a_manifest_below_an_index_that_the_node_has_is_not_the_tags_digest(node: ResolvingNode) -> None:
+    given = _watch_given_digests(node)
+    node.create_lease(build_index({"linux/amd64": NEW_IMAGE}))
+    node.request_tag(TAG, Entry.PLAIN)
+
+    node.request_manifest(NEW_IMAGE)
+
+    assert not given
+
+
+def test_a_digest_from_the_cluster_is_not_reported(node: ResolvingNode) -> None:
+    given = _watch_given_digests(node)
+    node.begin_pull()
+    node.record_resolution(TAG, TagAction.RESOLVE_OUTAGE, content_at_holder(NEW_IMAGE))
+
+    node.request_manifest(NEW_IMAGE)
+
+    assert not given
 
 
 # -- a stored image is confirmed only if a running pull has brought it --

@@ -55,6 +55,8 @@ class Node:
         self.imports = Imports(self.confirmations, self, self.admission)
         self.moves = TagMoves(self.confirmations, self, Access([b"key"], clock), self.admission, Random(0), clock)
         self.imports.found.connect(self.moves.record_confirmation)
+        self.superseded: set[Digest] = set()
+        self.moves.image_superseded.connect(lambda _tag, digest: self.superseded.add(digest))
         self.imports.start()
         self.moves.start()
         self._report_change()
@@ -74,6 +76,11 @@ class Node:
         self.confirmations.record_confirmation(TAG, image.digest, began_s_ago)
         self.moves.record_confirmation(TAG)
         self._report_change()
+
+    def request_manifest(self, image: TestImage, *, began_s_ago: float = 0) -> None:
+        """Begin a pull, which gets this image's digest from the registry."""
+        self.moves.record_digest(TAG, image.digest, self.cluster.clock() - began_s_ago)
+        self.cluster.pass_time(1)
 
     def load(self, image: TestImage) -> None:
         self._store(image, is_imported=True)
@@ -128,26 +135,34 @@ class Node:
     def is_marked(self) -> bool:
         return self.state.outdated_s is not None
 
+    @property
+    def is_superseded(self) -> bool:
+        return self.confirmations.is_superseded(TAG, self.store.resolve(TAG))
+
     # -- the directory --
 
-    def announce(self, fingerprint: int) -> None:
+    def announce(self, fingerprint: int, popularity_key: int | None = None) -> None:
         self.keys.add(fingerprint)
 
     def withdraw(self, fingerprint: int) -> None:
         self.keys.discard(fingerprint)
 
-    def candidates(self, _fingerprint: int) -> list[SimpleNamespace]:
-        return [SimpleNamespace(name=peer.name) for peer in self._peers() if peer.store.inventory.images()]
+    def candidates(self, fingerprint: int) -> list[SimpleNamespace]:
+        holders = [peer for peer in self._peers() if peer.store.inventory.images()]
+        return [SimpleNamespace(name=peer.name) for peer in holders if fingerprint in {TAG.fingerprint, *peer.keys}]
 
     def peers_showing(self, tag: Key, digest: Digest) -> dict[str, bool]:
         return {peer.name: False for peer in self._peers() if tag in peer.store.inventory.tags(digest)}
 
     def try_broadcast(self, topic: str, payload: bytes) -> bool:
         if self.cluster.has_budget:
-            self.cluster.broadcast_count += 1
-            for peer in self._peers():
-                peer.moves.receive(topic, payload)
+            self.broadcast(topic, payload)
         return self.cluster.has_budget
+
+    def broadcast(self, topic: str, payload: bytes) -> None:
+        self.cluster.broadcast_count += 1
+        for peer in self._peers():
+            peer.moves.receive(topic, payload)
 
     def _peers(self) -> list["Node"]:
         return [node for node in self.cluster.nodes if node is not self]
@@ -231,10 +246,25 @@ def test_marks_go_when_the_tag_moves_back_after_its_canary_was_deleted(cluster: 
     assert not puller.is_marked
 
 
+def test_marks_go_although_the_mirror_that_sees_the_rollback_has_heard_no_news(cluster: Cluster) -> None:
+    old, canary = cluster.add(2)
+    old.pull(OLD)
+    canary.pull(NEW)
+    old.restart()
+    canary.restart()
+
+    canary.pull(OLD)
+
+    assert not old.is_marked
+    assert not old.is_superseded
+    assert not old.keys
+
+
 def test_an_image_that_returns_to_the_cluster_is_news_again(cluster: Cluster) -> None:
     old, canary = cluster.add(2)
     old.pull(OLD)
     canary.pull(NEW)
+    old.delete()
     canary.delete()
     canary.store.drop_blob(NEW.digest)
     (newcomer,) = cluster.add(1)
@@ -307,13 +337,29 @@ def test_news_waits_for_the_gossips_budget_and_outlasts_its_image(cluster: Clust
     assert old.is_marked
 
 
+def test_a_stopping_mirror_sends_the_news_that_waits(cluster: Cluster) -> None:
+    old, new = cluster.add(2)
+    old.pull(OLD)
+    cluster.has_budget = False
+    new.pull(NEW)
+
+    new.moves.send_waiting_news()
+    new.stop()
+    cluster.pass_time(1)
+
+    assert old.is_superseded
+
+
 def test_an_excluded_tag_is_not_broadcast(cluster: Cluster) -> None:
     old, new = cluster.add(2, make_admission(filters=[re.compile("/app:main$")]))
     old.pull(OLD)
 
+    old.request_manifest(NEW)
+    new.request_manifest(NEW)
     new.pull(NEW)
 
     assert cluster.broadcast_count == 0
+    assert not old.keys
 
 
 def test_with_a_registry_an_import_marks_nothing(cluster: Cluster) -> None:
@@ -324,6 +370,97 @@ def test_with_a_registry_an_import_marks_nothing(cluster: Cluster) -> None:
 
     assert not old.is_marked
     assert not importer.keys
+
+
+# -- early news --
+
+
+def test_early_news_marks_an_image_and_does_not_supersede_it(cluster: Cluster) -> None:
+    old, puller = cluster.add(2)
+    old.pull(OLD)
+
+    puller.request_manifest(NEW)
+    old.restart()
+
+    assert old.is_marked
+    assert not old.is_superseded
+    assert not old.superseded
+
+
+def test_the_stored_image_supersedes_what_its_early_news_has_marked(cluster: Cluster) -> None:
+    old, puller = cluster.add(2)
+    old.pull(OLD)
+    puller.request_manifest(NEW)
+
+    puller.pull(NEW, began_s_ago=1)
+
+    assert old.is_superseded
+    assert old.superseded == {OLD.digest}
+
+
+def test_a_rollout_causes_one_broadcast_of_each_kind(cluster: Cluster) -> None:
+    nodes = cluster.add(5)
+    for node in nodes:
+        node.pull(OLD)
+
+    for node in nodes:
+        node.request_manifest(NEW)
+    for node in nodes:
+        node.pull(NEW, began_s_ago=5)
+
+    assert cluster.broadcast_count == 2
+
+
+def test_a_tag_that_has_not_moved_causes_no_early_news(cluster: Cluster) -> None:
+    holder, puller = cluster.add(2)
+    holder.pull(OLD)
+
+    puller.request_manifest(OLD)
+
+    assert cluster.broadcast_count == 0
+
+
+def test_a_node_without_peers_marks_its_own_image(cluster: Cluster) -> None:
+    (node,) = cluster.add(1)
+    node.first_sync.clear()
+    node.pull(OLD)
+
+    node.request_manifest(NEW)
+
+    assert node.is_marked
+
+
+@pytest.mark.parametrize("puller_index", [0, 1, 2], ids=["the holder", "the node that tried it", "another node"])
+def test_the_marks_of_a_broken_push_go_with_the_next_pull_after_its_rollback(
+    cluster: Cluster, puller_index: int
+) -> None:
+    nodes = holder, victim, _other = cluster.add(3)
+    holder.pull(OLD)
+    victim.request_manifest(NEW)
+
+    nodes[puller_index].pull(OLD)
+
+    assert not holder.is_marked
+
+
+def test_early_news_deletes_no_mark(cluster: Cluster) -> None:
+    old, canary, puller = cluster.add(3)
+    old.pull(OLD)
+    canary.pull(NEW)
+
+    puller.request_manifest(OLD)
+
+    assert old.is_marked
+    assert canary.is_marked
+
+
+def test_a_pull_that_has_waited_long_for_its_manifest_marks_no_later_image(cluster: Cluster) -> None:
+    new, slow = cluster.add(2)
+    new.pull(NEW)
+
+    slow.request_manifest(OLD, began_s_ago=50)
+
+    assert not new.is_marked
 
 
 # -- in an air gap --
