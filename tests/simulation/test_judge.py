@@ -10,7 +10,7 @@ Most tests here make up an outcome instead of running a scenario. In their basel
 
 from collections.abc import Sequence
 from dataclasses import replace
-from math import comb
+from math import comb, inf
 from typing import NamedTuple
 
 import pytest
@@ -357,7 +357,47 @@ _BACK = _pull_of_tag(2, "old", at_s=40)
 def test_in_an_outage_an_error_is_right_only_if_the_latest_image_is_gone(
     events: list[PullResult | NameChange | AppliedFault], options: dict[str, str], expected: set[str]
 ) -> None:
-    """Host 0 pulls "old" at 0 s, and host 1 "new" at 20 s. The tag moves back at 40 s. The registry fails at 60 s."""
+    """Host 0 pulls "old" at 0 s, and host 1 "new" at 20 s."""
+    pulls = [_pull_of_tag(0, "old", at_s=0), _pull_of_tag(1, "new", at_s=20)]
+
+    assert _right_results(_outcome_of([*pulls, *events], _moving_tag(options))) == expected
+
+
+def _pull_of_other_tag(at_s: float) -> PullResult:
+    pull = _pull_of_tag(1, "old" if at_s < 20 else "new", at_s=at_s)
+    return replace(pull, attempts=[replace(pull.attempts[0], name="a.test/app:other")])
+
+
+@pytest.mark.parametrize(
+    ("events", "target_requested_s", "is_old_image_right"),
+    [
+        pytest.param([], 20.1, False, id="the mirror has seen the digest"),
+        pytest.param([], inf, True, id="the pull has requested no manifest"),
+        pytest.param([_pull_of_other_tag(20.05)], 20.1, True, id="another tag has begun at once"),
+        pytest.param([_pull_of_other_tag(15)], 20.1, False, id="another tag has begun earlier"),
+        pytest.param([AppliedFault(Mishap.RESTART, 1, 20.5, 200)], 20.1, False, id="the mirror stops in order"),
+        pytest.param([_away(1, 20.5)], 20.1, True, id="the mirror crashes"),
+        pytest.param([_away(0, 19, 21)], 20.1, True, id="the holder has missed the broadcast"),
+    ],
+)
+def test_an_old_image_is_wrong_after_a_pull_of_its_successor_has_broken_off(
+    events: list[PullResult | AppliedFault], target_requested_s: float, is_old_image_right: bool
+) -> None:
+    """Host 0 pulls "old" at 0 s. At 20 s, the registry gives "new" to host 1, whose pull then fails."""
+    broken = _pull_of_tag(1, "new", at_s=20)
+    manifests = "sha256:new", "sha256:new"
+    attempt = replace(
+        broken.attempts[0], ending=Ending.FAILED, manifests=manifests, target_requested_s=target_requested_s
+    )
+    pulls = [_pull_of_tag(0, "old", at_s=0), replace(broken, attempts=[attempt])]
+
+    right_results = _right_results(_outcome_of([*pulls, *events], _moving_tag(options={})))
+
+    assert ("old" in right_results) is is_old_image_right
+
+
+def _moving_tag(options: dict[str, str]) -> Scenario:
+    """The tag means "old", from 20 s on "new", and from 40 s on "old" again. The registry fails at 60 s."""
     old = replace(_IMAGE, name="old", pushed_to="app", pushed_at_s=0)
     images = [
         _IMAGE,
@@ -366,10 +406,7 @@ def test_in_an_outage_an_error_is_right_only_if_the_latest_image_is_gone(
         replace(old, name="back", copy_of="old", pushed_at_s=40),
     ]
     outage = RegistryFault(status=503, at_s=60, for_s=100)
-    scenario = replace(_ROLLOUT, hosts=[Host(options=options)] * 4, images=images, registry_faults=[outage])
-    pulls = [_pull_of_tag(0, "old", at_s=0), _pull_of_tag(1, "new", at_s=20)]
-
-    assert _right_results(_outcome_of([*pulls, *events], scenario)) == expected
+    return replace(_ROLLOUT, hosts=[Host(options=options)] * 4, images=images, registry_faults=[outage])
 
 
 _UPDATE = _imported(0, "new", at_s=20)

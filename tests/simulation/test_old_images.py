@@ -17,6 +17,7 @@ from lab.simulation.pulls import Run, Simulator
 from lab.simulation.pulls.moved_tag import MovedTag
 from lab.simulation.pulls.scenario import (
     IMMUTABLE_TAGS,
+    MB,
     STALE_TAGS,
     Fault,
     Host,
@@ -100,6 +101,61 @@ def test_a_pull_fails_if_only_an_old_image_is_left(run_allowing_failures: Run, s
     assert judged_images(run_allowing_failures(scenario))[-1] == REFUSED
 
 
+def broken_pull(*, clients: Sequence[int], first_holder: int = 0) -> Scenario:
+    """Return a scenario in which the registry fails at 12 s, while host 1 pulls "b". Then the clients pull the tag."""
+    a = Image("a", layers=[1000], pushed_to="app", pushed_at_s=0)
+    b = Image("b", layers=[500_000] * 6, pushed_to="app", pushed_at_s=10)  # the first three layers take 3 s
+    pulls = [Pull(first_holder, "a", at_s=1, by_tag=True), Pull(1, "b", at_s=11, by_tag=True, max_failures=1)]
+    pulls += [Pull(client, "a", at_s=25, by_tag=True, max_failures=1) for client in clients]
+    outage = RegistryFault(status=503, at_s=12, for_s=FOREVER_S)
+    return Scenario([Host()] * 3, [a, b], pulls, uplink=MB / 2, registry_faults=[outage])
+
+
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        pytest.param(broken_pull(clients=[1]), id="its own retry"),
+        pytest.param(broken_pull(clients=[2]), id="another host"),
+        pytest.param(broken_pull(clients=[2], first_holder=1), id="only the puller has the old image"),
+    ],
+)
+def test_a_pull_that_breaks_off_keeps_the_old_image_from_starting(
+    run_allowing_failures: Run, scenario: Scenario
+) -> None:
+    assert judged_images(run_allowing_failures(scenario))[-1] == REFUSED
+
+
+def test_two_tags_that_begin_at_once_mark_nothing(run_allowing_failures: Run) -> None:
+    """The tag v1 still means "a". A mirror that took v2's manifest for v1's would close a tag that has not moved."""
+    scenario = broken_pull(clients=[2])
+    a, b = scenario.images
+    first, of_v2, client = scenario.pulls
+    of_v1 = replace(of_v2, image="a", rejections=1)  # it gets its digest, and requests no manifest
+    hosts = [Host(), Host(verifies_s=0.05), Host()]
+    scenario = replace(scenario, hosts=hosts, images=[a, replace(b, tags=["v2"])], pulls=[first, of_v1, of_v2, client])
+
+    assert judged_images(run_allowing_failures(scenario))[-1] == "a"
+
+
+@pytest.mark.parametrize(
+    ("mishap", "after_s"),
+    [
+        pytest.param(Mishap.CRASH, 3.5, id="it crashes a little later"),
+        pytest.param(Mishap.RESTART, 0.1, id="it stops at once"),
+    ],
+)
+def test_a_busy_node_tells_of_a_move_before_it_goes(run_allowing_failures: Run, mishap: Mishap, after_s: float) -> None:
+    """The keys of 72 layers use up the broadcasts of host 1, which then pulls "b" at 11 s."""
+    others = [Image(f"other{number}", layers=[2000 + 30_000 * size for size in range(12)]) for number in range(6)]
+    other_pulls = [Pull(1, other.name, at_s=5 + number) for number, other in enumerate(others)]
+    scenario = outage_after(("a", [0]), ("b", [1]), faults=[away(1, mishap, at_s=11 + after_s)])
+    scenario = replace(
+        scenario, images=[*scenario.images, *others], pulls=[*other_pulls, *scenario.pulls], uplink=3 * MB
+    )
+
+    assert judged_images(run_allowing_failures(scenario))[-1] == REFUSED
+
+
 def test_the_old_image_starts_if_all_its_holders_have_missed_the_broadcast(run_allowing_failures: Run) -> None:
     """This is a known limit: no running mirror knows of the move."""
     scenario = outage_after(("a", [0]), ("b", [1]), removals=[B_IS_DELETED], faults=[away(0, at_s=9, for_s=5)])
@@ -154,6 +210,28 @@ def test_none_of_thousands_of_nodes_gets_the_old_image_if_the_new_one_is_deleted
             ),
             "a",
             id="the client has missed that the tag moved back",
+        ),
+        pytest.param(
+            outage_after(
+                ("a", [0]),
+                ("b", [1]),
+                ("a", [1]),
+                faults=[away(1, Mishap.RESTART, at_s=15, for_s=1), away(1, at_s=25)],
+            ),
+            "a",
+            id="the mirror that sees the tag move back has just restarted, and is then gone",
+        ),
+        pytest.param(
+            outage_after(
+                ("a", [0]),
+                ("b", [1]),
+                ("a", [1]),
+                ("a", [1]),
+                faults=[away(0, at_s=259, for_s=5), away(1, at_s=400, for_s=FOREVER_S)],
+                day_s=130,
+            ),
+            "a",
+            id="the holder has missed that the tag moved back, and a later pull tells it",
         ),
         pytest.param(
             outage_after(("a", [0]), ("b", [1]), ("a", [2]), ("b", [0])),

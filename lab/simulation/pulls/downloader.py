@@ -6,7 +6,7 @@ the pull instead.
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing
 from dataclasses import dataclass, field
 from enum import Enum
@@ -41,6 +41,8 @@ class InFlightPull:
     attempt: Attempt
     #: The simulation's sums over all tries of the same pod.
     totals: PullResult
+    #: The scenario's clock.
+    now_s: Callable[[], float]
     #: For each digest: set when the blob is in the content store.
     stored: defaultdict[str, Event] = field(default_factory=lambda: defaultdict(Event))
 
@@ -122,6 +124,8 @@ class ModelDownloader:
         start = writer.received
         header_lines = f"Range: bytes={start}-\r\n" if start or self._host.downloads_in_chunks else ""
         with self._request_slots, ExitStack() as cleanup:
+            if blob.digest == pull.attempt.manifests[0]:
+                pull.attempt.target_requested_s = min(pull.attempt.target_requested_s, pull.now_s())
             response = pull.client.request(server, "GET", blob.path, header_lines)
             if response is None:
                 return _RequestEnd.REFUSED

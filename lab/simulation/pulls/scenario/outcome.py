@@ -57,6 +57,8 @@ class Attempt:
     refused_s: float = inf
     resolved_s: float = inf
     is_resolved_by_mirror: bool = False
+    #: When it has first requested the manifest or index to which its name was resolved. That shows the digest.
+    target_requested_s: float = inf
     #: Whether the mirror has asked for its secret before the name was resolved, and before it had the manifests.
     has_mirror_login: bool = False
     has_manifest_login: bool = False

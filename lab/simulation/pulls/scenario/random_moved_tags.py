@@ -6,7 +6,7 @@ disagree if they have pulled the tag before and after a move. Each seed provokes
     0 to 3 s        All hosts but two pull the tag's first image.
     15, 25, 35 s    At the last one to three of these times, the tag moves. One or two hosts then pull it.
     3.5 s later     Their kubelets may delete that image again.
-    40 or 65 s      The registry fails, and four hosts pull the tag.
+    40 or 65 s      The registry fails, and four hosts pull the tag. A last move's pull may break off at that moment.
     55 s later      In a *second wave*, the hosts may pull one tag again, still without the registry.
 
 Tests and bug reports name seeds, so the order of the draws must not change. `rng.choice([a, a, b])` gives `a` in two of
@@ -18,6 +18,7 @@ from random import Random
 
 from lab.simulation.pulls.scenario.inputs import (
     IMMUTABLE_TAGS,
+    MB,
     NO_DEADLINE,
     PLATFORMS,
     STALE_TAGS,
@@ -154,6 +155,41 @@ def with_lost_images(scenario: Scenario, rng: Random) -> Scenario:
     mishap = rng.choice([Mishap.RESTART, Mishap.CRASH, Mishap.FREEZE])
     absence = Fault(mishap, rng.choice(moved_to).pushed_at_s, for_s=3, host=rng.randrange(len(scenario.hosts)))
     return replace(scenario, removals=removals, faults=[*scenario.faults, *rng.choice([[], [absence]])])
+
+
+def with_lost_pullers(scenario: Scenario, rng: Random) -> Scenario:
+    """In two of three seeds, let one tag move once more before the outage, and let the only pull of that end badly."""
+    (outage,) = scenario.registry_faults
+    first = rng.choice([image for image in scenario.images if not image.pushed_to])
+    host = rng.randrange(1, len(scenario.hosts))
+    last = replace(first, name=f"{first.name}-last", pushed_to=first.name, pushed_at_s=outage.at_s - 2)
+
+    ending = rng.choice([None, _with_busy_host_that_stops, _with_pull_that_breaks_off])
+    return scenario if ending is None else ending(scenario, last, host, rng)
+
+
+def _with_busy_host_that_stops(scenario: Scenario, image: Image, host: int, rng: Random) -> Scenario:
+    """The host pulls other images, whose many layers use up its broadcasts, and then this one. Its mirror stops."""
+    layers = [2_000 + 30_000 * number for number in range(12)]
+    others = [Image(f"other{number}", layers) for number in range(rng.randint(4, 6))]
+    pulls = [Pull(host, other.name, at_s=image.pushed_at_s - number) for number, other in enumerate(others, 1)]
+    pulls.append(Pull(host, image.repository, at_s=image.pushed_at_s + 0.5, by_tag=True))
+
+    stop = Fault(Mishap.RESTART, round(image.pushed_at_s + rng.uniform(0.8, 5), 3), for_s=28, host=host)
+    return replace(
+        scenario,
+        images=[*scenario.images, image, *others],
+        pulls=[*scenario.pulls, *pulls],
+        faults=[*scenario.faults, stop],
+    )
+
+
+def _with_pull_that_breaks_off(scenario: Scenario, image: Image, host: int, rng: Random) -> Scenario:
+    """The host's pull begins just before the outage, and is too large to request all its layers in time."""
+    (outage,) = scenario.registry_faults
+    large = replace(image, layers=[int(min(0.2 * scenario.uplink, 4 * MB))] * 5)
+    pull = Pull(host, image.repository, at_s=round(outage.at_s - rng.uniform(0.1, 0.5), 3), by_tag=True)
+    return replace(scenario, images=[*scenario.images, large], pulls=[*scenario.pulls, pull])
 
 
 def _hosts_that_follow_move(scenario: Scenario, image: Image) -> list[int]:

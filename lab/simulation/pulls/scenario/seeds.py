@@ -22,7 +22,12 @@ from lab.simulation.pulls.scenario.broken_pods import Mistake, with_broken_pod
 from lab.simulation.pulls.scenario.inputs import STALE_TAGS, Layout, RegistryFault, Scenario
 from lab.simulation.pulls.scenario.random_air_gaps import draw_air_gap
 from lab.simulation.pulls.scenario.random_busy_hosts import with_busy_hosts
-from lab.simulation.pulls.scenario.random_moved_tags import with_lost_images, with_moved_tags, with_second_wave
+from lab.simulation.pulls.scenario.random_moved_tags import (
+    with_lost_images,
+    with_lost_pullers,
+    with_moved_tags,
+    with_second_wave,
+)
 from lab.simulation.pulls.scenario.random_revocations import with_revocation
 from lab.simulation.pulls.scenario.random_rollouts import draw_rollout, with_crawling_holders
 from lab.simulation.pulls.scenario.random_tenants import draw_tenants, with_intruders
@@ -100,7 +105,8 @@ def _draw_story(seed: int) -> Scenario:
     if story is Story.MOVED_TAGS:
         scenario = with_moved_tags(scenario, Random(f"moved tags {seed}"))
         scenario = with_second_wave(scenario, Random(f"second wave {seed}"))
-        return with_lost_images(scenario, Random(f"lost images {seed}"))
+        scenario = with_lost_images(scenario, Random(f"lost images {seed}"))
+        return with_lost_pullers(scenario, Random(f"lost pullers {seed}"))
 
     if is_busy:
         scenario = with_busy_hosts(scenario, rng)

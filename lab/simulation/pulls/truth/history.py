@@ -5,6 +5,8 @@ All of it follows from the simulation's own record of pulls, imports, removals a
 - A *confirmation* says which image the tag means. The registry gives one to a pull. In an air gap, an import is one.
 - A *copy* is one image that a host has for the tag, from its arrival until it is replaced or deleted.
 - A *move* is a confirmation of another image than the one before. Its mirror must broadcast it.
+- A pull *shows* its confirmation to the mirror when it requests the manifest. That must be broadcast too, also if the
+  pull breaks off. The mirror is excused if two names of the repository begin at once, since it can't tell them apart.
 - A mirror is *away* while it is stopped, frozen or without a network. It then misses the broadcasts.
 
 News take time, so the questions here are what a mirror *must* know. Around each event, there are some seconds in which
@@ -22,6 +24,8 @@ from lab.simulation.pulls.scenario import STOPS_MIRROR, TINY_SAMPLE, AppliedFaul
 ABSENCES = (*STOPS_MIRROR, Mishap.NO_NETWORK)
 #: All running mirrors have got a broadcast after this time.
 BROADCAST_S = 3.0
+#: A mirror has noticed a request or a new image of its own host after this time.
+_NOTICE_S = 0.2
 #: Mirrors also compare their knowledge regularly. After this time, they know even what no broadcast has told them.
 _CATCH_UP_S = 25.0
 
@@ -194,24 +198,62 @@ class TagHistory:
             if copy.image == image and later_moves:
                 move = later_moves[-1]
                 yield f"n{copy.host} has heard that n{move.host} got {move.image} at {move.stored_s:.2f} s"
+            elif copy.image == image and (shown := self._successor_shown_to(copy)):
+                host, pull = shown
+                yield f"n{copy.host} has heard that the registry gave n{host} {pull.image} at {pull.resolved_s:.2f} s"
+
+    def _successor_shown_to(self, copy: Copy) -> tuple[int, Attempt] | None:
+        """Return a host and its pull by which this holder must know that the registry has named a later image."""
+        last_confirmed_s = self.last_confirmed_s(copy.image)
+        rivals = [each for each in self.confirmations if each.image != copy.image and each.latest_s > last_confirmed_s]
+        if not rivals or not self.is_kept(copy) or self._outcome.scenario.is_air_gap:
+            return None
+
+        # The first of these pulls may have caused the only broadcast, so the holder must have listened since then.
+        moved_s = rivals[0].earliest_s
+        if self._has_image_since_s(copy) + BROADCAST_S >= moved_s:
+            return None
+
+        for host, pull in self._attempts:
+            shown_s = pull.target_requested_s
+            is_in_time = last_confirmed_s < pull.began_s and shown_s < self._attempt.began_s - BROADCAST_S
+            if pull.is_resolved_by_mirror or not is_in_time or self._began_with_another_name(host, pull):
+                continue
+            if self._could_tell(host, pull.began_s, shown_s) and not self._was_away_around(copy.host, moved_s, shown_s):
+                return host, pull
+        return None
+
+    def _began_with_another_name(self, host: int, pull: Attempt) -> bool:
+        """Return whether the host has asked for this digest, or another tag of its repository, at the same time."""
+        by_digest = f"{pull.repository}@{pull.manifests[0]}"
+        for other in self._outcome.attempts_of(host):
+            is_other_tag = other.repository == pull.repository and other.name != pull.name and "@" not in other.name
+            asked_until_s = min(other.resolved_s, other.ended_s)
+            is_at_once = other.began_s <= pull.target_requested_s + _NOTICE_S and pull.began_s <= asked_until_s
+            if is_at_once and (is_other_tag or other.name == by_digest):
+                return True
+        return False
 
     def moves_heard_by(self, copy: Copy) -> Iterator[Confirmation]:
         """Yield the moves whose broadcasts reached this holder before the attempt, while it had the copy's image."""
         if not self.is_kept(copy):
             return
 
-        has_image_since_s = min(each.stored_s for each in self._copies[copy.host] if self.is_kept(each))
+        has_image_since_s = self._has_image_since_s(copy)
         for move in self._moves():
             is_in_time = has_image_since_s + BROADCAST_S < move.stored_s < self._attempt.began_s - BROADCAST_S
             if is_in_time and not self._was_away_around(copy.host, move.earliest_s, move.stored_s):
                 yield move
 
+    def _has_image_since_s(self, copy: Copy) -> float:
+        return min(each.stored_s for each in self._copies[copy.host] if self.is_kept(each))
+
     def _moves(self) -> Iterator[Confirmation]:
         """Yield the confirmations that were surely broadcast. Further ones of the same image are no news."""
         stored = [each for each in self.confirmations if each.stored_s < inf]
         for previous, confirmation in pairwise(stored):
-            is_sender_away = self._was_away_around(confirmation.host, confirmation.earliest_s, confirmation.stored_s)
-            if confirmation.image != previous.image and not is_sender_away:
+            could_tell = self._could_tell(confirmation.host, confirmation.earliest_s, confirmation.stored_s)
+            if confirmation.image != previous.image and could_tell:
                 yield confirmation
 
     # -- absences --
@@ -222,6 +264,11 @@ class TagHistory:
         return any(
             each.from_s < began_s and self.until_s < each.to_s for each in self._absences(host, began_s, began_s)
         )
+
+    def _could_tell(self, host: int, from_s: float, to_s: float) -> bool:
+        """Return whether the mirror has seen this time, and could broadcast after it. A stop in order is no excuse."""
+        absences = self._absences(host, from_s - BROADCAST_S, to_s + BROADCAST_S)
+        return all(each.mishap is Mishap.RESTART and each.from_s > to_s + _NOTICE_S for each in absences)
 
     def _was_away_around(self, host: int, from_s: float, to_s: float) -> bool:
         return bool(self._absences(host, from_s - BROADCAST_S, to_s + BROADCAST_S))

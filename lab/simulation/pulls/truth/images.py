@@ -17,7 +17,8 @@ is a *confirmation*, and the image with the latest confirmation must win. For ex
 n2 must get B. That image is *stale*, since the tag has moved on, but no host has C. Image A is wrong even if n1 has
 deleted B, or if its mirror is *away*: stopped, frozen or without a network. For n1 has broadcast the move at 25 s, and
 n0 must remember that. The pull then has to fail. It may get A only if n0's mirror was away at 25 s and so has missed
-the broadcast, or if n2 has `--stale-tags` or `--immutable-tags`.
+the broadcast, or if n2 has `--stale-tags` or `--immutable-tags`. The same holds if n1's pull has broken off, once it
+has requested B's manifest.
 
 So there are three questions about a tag that a mirror has resolved, and this file has a section for each:
 
