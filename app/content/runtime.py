@@ -6,7 +6,7 @@ store that keeps them serves its complete blobs, but shares no running download,
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from app.content.values import Ingest, NotFound, PullSecret, Sandbox
+from app.content.values import Ingest, NotFound, PullSecret, Sandbox, StoreUnavailable
 from app.oci.key import Digest
 
 
@@ -59,6 +59,10 @@ class RuntimeView:
     def sandboxes(self) -> Sequence[Sandbox]:
         """Return the pods of the node, also those that have ended."""
         return ()
+
+    def delete_name(self, name: str, target: Digest) -> None:  # noqa: ARG002
+        """Delete one name of an image, if it still has this target. Raises `StoreError` if nothing was deleted."""
+        raise StoreUnavailable(f"this store can't delete {name}")
 
     def try_pull(self, name: str, timeout_s: float, secret: PullSecret | None) -> str:  # noqa: ARG002
         """Let containerd pull an image, and return its error, or "". See `ContainerdApi.try_pull`."""

@@ -1,12 +1,13 @@
 """What this node knows about the image that it has for a tag: how recent it is, and whether the tag has moved on.
 
-In an outage, nodes may have different digests for the same tag. Each keeps up to four times for its own:
+In an outage, nodes may have different digests for the same tag. Each keeps these times for its own:
 
 - Its *confirmation*: when the registry last resolved the tag to this digest. The latest confirmation wins.
 - Its *mark*: when the registry gave another digest to any node (`moves.py`). A winner with a later mark is refused.
 - When it was *superseded*: the same, but only if a node has stored that other image. A mark alone may come from a push
   that nobody can pull, so it is no reason to delete a name or to fire an alert.
 - In an air gap, its *import*: when the operator set the tag on this node (`imports.py`). That counts as a confirmation.
+- While it is *unconfirmed*: when the cluster resolved the tag to it in an outage (`unconfirmed.py`).
 
 The timestamp of containerd's image record can't serve as a confirmation. An import changes it too, and so does a pull
 whose tag the cluster has resolved, so an old image could look new. The mirror therefore saves the times with the
@@ -34,8 +35,8 @@ from app.oci.key import Digest, Key, has_repository
 from app.oci.platform import own_platform
 from app.source import TagState
 
-#: The events that only news can cause. The mirror never infers them.
-_EVENTS_FROM_NEWS = TagEvent.OUTDATED, TagEvent.SUPERSEDED
+#: The events that the mirror infers if it has no record of them.
+_INFERRED_EVENTS = TagEvent.CONFIRMED, TagEvent.IMPORTED
 #: The value of a label which records that its event has never happened. Only `_to_label` and `time_of` know it.
 _LABEL_FOR_NEVER = 0.0
 #: A confirmation that lies at most this far in the future is still taken for a recent one.
@@ -158,6 +159,13 @@ class Confirmations:
         else:
             self._update_label(event, tag, digest)
 
+    def erase_time(self, event: TagEvent, fingerprint: int, digest: Digest) -> None:
+        """Delete the record of an event. It takes the tag's fingerprint, since the node may have lost the tag."""
+        for recorded_event, tag, recorded_digest in list(self._recent_records):
+            if recorded_event is event and recorded_digest == digest and tag.fingerprint == fingerprint:
+                self._recent_records[event, tag, digest] = None
+        self.store.save_tag_time(event, fingerprint, digest, None)
+
     def settle_mark(self, tag: Key, digest: Digest, event: TagEvent = TagEvent.OUTDATED) -> float | None:
         """Return the time of the image's mark, if it has one. One in the future is first moved to the present.
 
@@ -207,7 +215,8 @@ class Confirmations:
         return None if manifest is None else manifest.tag_times.get((event, tag.fingerprint))
 
     def _write_label(self, event: TagEvent, tag: Key, digest: Digest) -> None:
-        self.store.save_tag_time(event, tag, digest, _to_label(event, self.time_of(event, tag, digest)))
+        label = _to_label(event, self.time_of(event, tag, digest))
+        self.store.save_tag_time(event, tag.fingerprint, digest, label)
 
     def _update_label(self, event: TagEvent, tag: Key, digest: Digest) -> None:
         """Write the label if there is a record that it does not show."""
@@ -249,6 +258,6 @@ class Confirmations:
 def _to_label(event: TagEvent, at: float | None) -> float | None:
     """Return the value of the label that records this time, or None if the manifest shall have no such label."""
     # Without a label, a restarted mirror would infer a confirmation or an import. It never infers a mark.
-    if at is None and event not in _EVENTS_FROM_NEWS:
+    if at is None and event in _INFERRED_EVENTS:
         return _LABEL_FOR_NEVER
     return at

@@ -15,7 +15,7 @@ import pytest
 from gevent.event import Event
 
 from app.content.store import ContentStore
-from app.content.values import Descriptor, Image, NotFound
+from app.content.values import Descriptor, Image, NotFound, StoreError
 from app.oci.key import Digest, Key
 from app.oci.media_types import DOCKER_SCHEMA1, OCI_ARTIFACT, OCI_INDEX, OCI_MANIFEST
 from lab.images import TestBlob, TestImage, build_image, build_index
@@ -343,6 +343,17 @@ class ContentStoreSuite:
             started.store.resolve(_IMAGE_KEY)
         assert _image_names(started.store) == [f"{NAME}:2"]
         assert started.store.stat(image.digest) == image.target
+
+    def test_the_store_deletes_no_name_that_has_another_target_than_expected(
+        self, started: StoreHarness, watcher: RecordingWatcher
+    ) -> None:
+        image = build_image([b"new"])
+        _put_image_and_wait(started, watcher, _IMAGE_NAME, image)
+
+        with pytest.raises(StoreError):
+            started.store.delete_name(_IMAGE_NAME, target=build_image([b"old"]).digest)
+
+        assert started.store.look_up(_IMAGE_KEY).target == image.target
 
     def test_a_name_disappears_and_returns_with_its_manifest(
         self, started: StoreHarness, watcher: RecordingWatcher

@@ -13,6 +13,7 @@ import shutil
 import statistics
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -26,6 +27,7 @@ from lab.images import TestImage, build_archive, build_image, tar_layer
 from lab.nodes.containerd import Release
 from lab.waiting import wait_until, wait_until_equal
 from tests.contracts.content_store import NAME, TIMEOUT_S, ContentStoreSuite, RecordingWatcher
+from tests.integration.chart_nodes import is_containerd_1
 from tests.integration.containerd import LocalContainerd
 
 #: The containerd namespace that the store serves.
@@ -117,6 +119,23 @@ def read_small_blob(store: ContainerdStore, digest: Digest) -> bytes:
     content = blob.pread(1 << 20, 0)
     blob.close()
     return content
+
+
+def test_a_name_is_deleted_only_if_containerd_compares_its_target(
+    harness: ContainerdHarness, watcher: RecordingWatcher, release: Release
+) -> None:
+    old = build_image([b"old"])
+    harness.containerd.put_image(NAMESPACE, f"{NAME}:old", old)
+    harness.containerd.put_image(NAMESPACE, f"{NAME}:pulled-again", build_image([b"new"]))
+    start_and_wait_for_listing(harness.store, watcher)
+
+    for tag in "old", "pulled-again":
+        with suppress(NotFound, StoreUnavailable):
+            harness.store.delete_name(f"{NAME}:{tag}", old.digest)
+
+    names = harness.containerd.ctr(NAMESPACE, "images", "list", "--quiet").split()
+    assert f"{NAME}:pulled-again" in names
+    assert (f"{NAME}:old" in names) is is_containerd_1(release)
 
 
 # The store follows containerd from an empty start, and across restarts of either side.

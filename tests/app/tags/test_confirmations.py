@@ -213,7 +213,7 @@ def test_the_labels_of_an_earlier_version_show_which_tags_were_imported(
 ) -> None:
     """That version has saved only a confirmation: the time at which the image's importer had stored the manifest."""
     store = _make_store(pulled_from="app")
-    store.save_tag_time(TagEvent.CONFIRMED, TAG, IMAGE.digest, saved_at)
+    store.save_tag_time(TagEvent.CONFIRMED, TAG.fingerprint, IMAGE.digest, saved_at)
 
     assert _start_mirror(store, air_gaps=AIR_GAP).imported_at(TAG, RECORD) == imported_at
 

@@ -38,6 +38,7 @@ def test_the_only_calls_that_write_are_those_in_the_security_policy() -> None:
         "Content/Update",
         "Content/Write",
         "Content/Abort",
+        "Images/Delete",
         "Leases/Create",
         "Leases/Delete",
         "ImageService/PullImage",

@@ -3,7 +3,14 @@
 import pytest
 
 from app.content.containerd import containerd_pb2 as pb
-from app.content.containerd.records import is_image_id, to_content, to_image, to_links, to_remote_snapshotter
+from app.content.containerd.records import (
+    is_image_id,
+    to_content,
+    to_image,
+    to_links,
+    to_remote_snapshotter,
+    to_sandbox,
+)
 from app.content.values import Descriptor
 from app.oci.key import Digest
 
@@ -164,3 +171,31 @@ def test_a_remote_snapshotter_counts_only_if_cri_uses_its_directory(
     soci = pb.Plugin(id="soci", exports={"root": "/var/lib/soci-snapshotter-grpc/"})
 
     assert to_remote_snapshotter(filesystems, [pb.Plugin(id="overlayfs"), pb.Plugin(id="stargz"), soci]) == expected
+
+
+def test_a_container_that_has_ended_has_an_image_but_does_not_run() -> None:
+    containers = [pb.CriContainer(id="ended", image_ref=str(DIGEST), state=2)]
+
+    pod = to_sandbox(pb.CriSandbox(), containers)
+
+    assert pod.images == {DIGEST}
+    assert pod.running == ()
+
+
+@pytest.mark.parametrize(
+    ("in_spec", "expected"),
+    [
+        pytest.param(b"redis", "docker.io/library/redis:latest", id="a short name"),
+        pytest.param(f"r.test/x:1@{DIGEST}".encode(), f"r.test/x@{DIGEST}", id="a digest wins over its tag"),
+        pytest.param(b"", None, id="an old kubelet"),
+        pytest.param(b"\xff", None, id="no UTF-8"),
+    ],
+)
+def test_a_running_container_has_the_full_name_that_its_pod_asks_for(in_spec: bytes, expected: str | None) -> None:
+    spec = pb.CriImageSpec(user_specified_image=in_spec)
+
+    pod = to_sandbox(pb.CriSandbox(), [pb.CriContainer(id="c", image=spec, image_ref=str(DIGEST), state=1)])
+
+    (container,) = pod.running
+    assert container.image == DIGEST
+    assert (container.image_name and container.image_name.image_name) == expected
