@@ -14,6 +14,7 @@ files in this order:
    - `node.py` for what the node reports about itself, with `throttling.py` for its CPU limit.
    - `safety_settings.py` for options that are valid, but unlikely to be meant.
    - `grants.py` for what keeps a node from knowing who may have its private images.
+   - `unconfirmed_images.py` for the pods that run an image which the cluster has chosen in an outage.
    - `testpull.py` to learn whether containerd asks the mirror at all.
    - `containerd.py` for containerd's version, and `docker.py` for Docker's configuration.
    - `containerd_files.py`, `containerd_settings.py` and `config_path.py` for containerd's configuration.

@@ -64,6 +64,8 @@ class NameRecorder:
     def __post_init__(self) -> None:
         #: The cluster has resolved this tag to this digest. Sent before the confirmation is recorded.
         self.tag_resolved: Signal[[Key, Digest]] = Signal()
+        #: The cluster has resolved this tag or digest in an outage. Sent after the confirmation is recorded.
+        self.resolved_in_outage: Signal[[Key, Digest]] = Signal()
         #: A pull has stored the image that the registry has given for this tag.
         self.tag_confirmed: Signal[[Key]] = Signal()
         #: The registry has given this digest for this tag, to a pull that began at this time and may still fail.
@@ -125,7 +127,17 @@ class NameRecorder:
         if isinstance(name.reference, Digest):
             if not is_immutable:
                 log.warning("digest resolved by the cluster, since its registry fails", key=str(name))
-            return
+        else:
+            self._record_tag_resolution(name, resolved, waited_s)
+
+        if resolved.action is TagAction.RESOLVE_OUTAGE:
+            self.resolved_in_outage.send(name, digest)
+
+    def _record_tag_resolution(self, name: Key, resolved: ResolvedName, waited_s: float) -> None:
+        """Copy the image's times from its holders, who have reported them `waited_s` ago."""
+        image = resolved.image
+        digest = image.digest
+        age_s = older(image.age_s, waited_s)
 
         self.tag_resolved.send(name, digest)
         self.confirmations.record_confirmation(name, digest, age_s)
@@ -135,7 +147,7 @@ class NameRecorder:
 
         confirmed_s_ago = None if age_s is None else round(age_s)
         details = {"digest": str(digest), "confirmed_s_ago": confirmed_s_ago, **asdict(image.counts)}
-        if is_immutable:
+        if resolved.action is TagAction.RESOLVE_IMMUTABLE:
             log.info("tag resolved by the cluster, since it matches --immutable-tags", key=str(name), **details)
         else:
             self.metrics.outage_tags.inc()

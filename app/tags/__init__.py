@@ -7,4 +7,6 @@ latest. Each node therefore dates its own image, and `app/fetch/search` compares
 - *mark*: a holder's note that the registry has since confirmed another digest for its tag. `moves.py` sets it when it
   hears the *news* of a peer, a broadcast (`news.py`).
 - *import*: a name that the operator has set. In an air gap, it counts as a confirmation (`imports.py`).
+- *unconfirmed*: an image that the cluster has chosen for a tag in an outage. `unconfirmed.py` deletes the tag when it
+  turns out to have moved, and finds the pods that run the image.
 """

@@ -273,6 +273,7 @@ def _metrics_with_samples() -> Metrics:
     metrics = Metrics()
     metrics.create_request_series("")
     metrics.doctor_findings.labels("")
+    metrics.outdated_containers.labels("")
     metrics.register_node_info(lambda: ("", "", ""))
     metrics.register_registry_states(lambda: {"": "up"})
     metrics.register_refused_pulls(lambda: {("", ""): 1})

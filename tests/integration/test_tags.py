@@ -406,6 +406,47 @@ def test_in_an_outage_a_tag_is_refused_if_its_new_image_is_gone(shared_lab: Lab,
         assert explain_and_pull(puller, returned) == old[returned].digest
 
 
+def test_a_tag_from_an_outage_is_deleted_only_if_that_does_no_harm(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    """The tags share one outage. All of them move afterwards, but the puller may delete only `moved`."""
+    holder, puller, _, _ = nodes
+    repositories = ["after/own", "after/pinned", "after/broken", "after/moved"]
+    own, pinned, broken, moved = references = [f"{repository}:main" for repository in repositories]
+    old = {f"{repository}:main": push_image(shared_lab, repository, seed="old") for repository in repositories}
+    for reference in references:
+        holder.pull(reference)
+    puller.pull(own)
+    for reference in references:
+        wait_until_served(reference, *old[reference].digests, holder=holder, at=puller)
+
+    with shared_lab.registry_refusing_connections():
+        for call in [puller.start_pull(reference) for reference in references]:
+            puller.finish_pull(call)
+    puller.containerd.ctr("images", "label", f"{REGISTRY}/{pinned}", "io.cri-containerd.pinned=pinned")
+
+    new = {f"{each}:main": push_image(shared_lab, each, seed=f"new {each}") for each in repositories}
+    with behind_front_door(shared_lab) as set_plan:
+        set_plan({f"/blobs/{new[broken].layers[-1].digest}": 404})
+        assert not holder.try_pull(broken).ok
+    for reference in own, pinned:
+        holder.pull(reference)
+        wait_until_marked(puller, f"{REGISTRY}/{reference}")
+    holder.pull(moved)
+
+    # containerd 1.x can't be told which image a name must have, so there all names stay.
+    expected = {reference: old[reference].digest for reference in references}
+    if is_containerd_1(shared_lab.release):
+        wait_until_marked(puller, f"{REGISTRY}/{moved}")
+    else:
+        wait_until(
+            "the puller has deleted the moved tag",
+            lambda: puller.containerd.ctr("images", "list", "--quiet").split(),
+            satisfies=lambda names: f"{REGISTRY}/{moved}" not in names,
+        )
+        del expected[moved]
+    assert {reference: puller.points_to(reference) for reference in expected} == expected
+    assert puller.has_whole(old[moved])
+
+
 @pytest.mark.parametrize("delayed_part", ["manifest", "layer"])
 def test_a_delayed_pull(shared_lab: Lab, nodes: Sequence[Node], delayed_part: str) -> None:
     """A tenant delays a pull until the tag has moved. Although that pull ends last, the new image wins in an outage."""

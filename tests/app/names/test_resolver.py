@@ -52,6 +52,24 @@ def test_in_an_outage_the_cluster_resolves_only_the_tags_that_some_node_has(make
     assert line["confirmed_s_ago"] == HOLDERS_CONFIRMATION_AGE_S
 
 
+@pytest.mark.parametrize(
+    ("options", "is_reported"),
+    [pytest.param({}, True, id="an ordinary tag"), pytest.param({"immutable": ALL_TAGS}, False, id="an immutable tag")],
+)
+def test_only_a_resolution_that_needs_the_outage_is_reported_as_such(
+    make_node: MakeNode, options: dict[str, str], is_reported: bool
+) -> None:
+    """Only such a tag may be deleted later. Those of an air gap are immutable."""
+    node = make_node(**options)
+    node.upstream.begin_outage(found_by_pull_of=TAG_ON_NO_NODE)
+    reported = []
+    node.names.resolved_in_outage.connect(lambda name, _digest: reported.append(name))
+
+    assert node.pull_with_registry_error(TAG) is not TagOutcome.LEFT_TO_REGISTRY
+
+    assert reported == ([TAG] if is_reported else [])
+
+
 def test_a_pull_looks_for_an_outage_only_if_some_node_has_its_tag(make_node: MakeNode) -> None:
     """No outage is known yet. A check that finds one can save the pull only if the cluster has the image."""
     node = make_node()
