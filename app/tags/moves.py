@@ -68,8 +68,8 @@ class _PlannedBroadcast(NamedTuple):
         return self.tag, self.is_early
 
 
-class _Verdict(NamedTuple):
-    """News that concerns this node's image for a tag."""
+class _Comparison(NamedTuple):
+    """What some news says about this node's image for a tag."""
 
     confirmed_at: float
     is_same_image: bool
@@ -184,10 +184,10 @@ class TagMoves:
         age_s = self.confirmations.age_s(tag, image)
         confirmed_at = -inf if age_s is None else self.clock() - age_s
 
-        ordinary = self._ordinary_verdicts(tag, digest)
-        early = self._early_verdicts(tag, digest)
-        for event, verdicts in (TagEvent.OUTDATED, ordinary + early), (TagEvent.SUPERSEDED, ordinary):
-            latest = max(verdicts, default=None)
+        ordinary = self._compare_with_ordinary_news(tag, digest)
+        early = self._compare_with_early_news(tag, digest)
+        for event, comparisons in (TagEvent.OUTDATED, ordinary + early), (TagEvent.SUPERSEDED, ordinary):
+            latest = max(comparisons, default=None)
             marked_at = self._marked_at(tag, digest, event)
             if latest is None or (marked_at is not None and latest.confirmed_at <= marked_at):
                 continue
@@ -213,22 +213,22 @@ class TagMoves:
         """Return whether the peers may see the tag's fingerprints. They could test guesses of an excluded name."""
         return self.admission.exclusion_reason(tag, is_manifest=True) is None
 
-    def _ordinary_verdicts(self, tag: Key, digest: Digest) -> list[_Verdict]:
-        verdicts = []
+    def _compare_with_ordinary_news(self, tag: Key, digest: Digest) -> list[_Comparison]:
+        comparisons = []
         if news := self._board.latest(Subject(tag.fingerprint, platform_id(ANY_PLATFORM))):
-            verdicts.append(_Verdict(news.confirmed_at, is_same_image=news.image == digest.fingerprint))
+            comparisons.append(_Comparison(news.confirmed_at, is_same_image=news.image == digest.fingerprint))
 
         # An import says nothing about the images for other platforms, which may come from archives of their own.
         news = self._board.latest(Subject(tag.fingerprint, platform_id(own_platform())))
         if news and (config := self._store.config_for(digest, own_platform())):
-            verdicts.append(_Verdict(news.confirmed_at, is_same_image=news.image == config.fingerprint))
-        return verdicts
+            comparisons.append(_Comparison(news.confirmed_at, is_same_image=news.image == config.fingerprint))
+        return comparisons
 
-    def _early_verdicts(self, tag: Key, digest: Digest) -> list[_Verdict]:
+    def _compare_with_early_news(self, tag: Key, digest: Digest) -> list[_Comparison]:
         """Return only those against the image. Early news deletes no mark, so a mistake in it gives no old image."""
         early = self._board.latest(Subject.of_early_news(tag.fingerprint)), self._own_early_news.get(tag)
         against = (news for news in early if news and news.image != digest.fingerprint)
-        return [_Verdict(news.confirmed_at, is_same_image=False) for news in against]
+        return [_Comparison(news.confirmed_at, is_same_image=False) for news in against]
 
     def _own_news(self, tag: Key, digest: Digest, confirmed_at: float) -> list[News]:
         images: dict[str, Digest | None] = {ANY_PLATFORM: digest}
