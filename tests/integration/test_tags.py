@@ -406,6 +406,22 @@ def test_in_an_outage_a_tag_is_refused_if_its_new_image_is_gone(shared_lab: Lab,
         assert explain_and_pull(puller, returned) == old[returned].digest
 
 
+def test_a_pull_that_breaks_off_marks_the_old_image(shared_lab: Lab, nodes: Sequence[Node]) -> None:
+    holder, puller, *_ = nodes
+    repository = "team/broken-off"
+    reference = f"{repository}:main"
+    push_image(shared_lab, repository, seed="old")
+    holder.pull(reference)
+    wait_until_served(reference, holder=holder, at=puller)
+    new = push_image(shared_lab, repository, seed="new")
+
+    with behind_front_door(shared_lab) as set_plan:
+        set_plan({f"/blobs/{new.layers[1].digest}": 503})
+        assert not puller.try_pull(reference).ok
+
+    wait_until_marked(holder, f"{REGISTRY}/{reference}")
+
+
 def test_a_tag_from_an_outage_is_deleted_only_if_that_does_no_harm(shared_lab: Lab, nodes: Sequence[Node]) -> None:
     """The tags share one outage. All of them move afterwards, but the puller may delete only `moved`."""
     holder, puller, _, _ = nodes

@@ -156,6 +156,14 @@ def test_a_busy_node_tells_of_a_move_before_it_goes(run_allowing_failures: Run, 
     assert judged_images(run_allowing_failures(scenario))[-1] == REFUSED
 
 
+def test_a_stopping_mirror_tells_of_a_move_that_it_has_held_back(run_allowing_failures: Run) -> None:
+    """A tag gets four broadcasts at once, so its fifth move, at 11 s, would have to wait for 7 s."""
+    days = [("a", [0]), ("b", [1]), ("c", [1]), ("d", [1]), ("a", [1]), ("b", [1])]
+    scenario = outage_after(*days, day_s=2, faults=[away(1, Mishap.RESTART, at_s=12)])
+
+    assert judged_images(run_allowing_failures(scenario))[-1] == REFUSED
+
+
 def test_the_old_image_starts_if_all_its_holders_have_missed_the_broadcast(run_allowing_failures: Run) -> None:
     """This is a known limit: no running mirror knows of the move."""
     scenario = outage_after(("a", [0]), ("b", [1]), removals=[B_IS_DELETED], faults=[away(0, at_s=9, for_s=5)])

@@ -81,6 +81,7 @@ def count_downloaders(results: Sequence[PullResult]) -> int:
         37,  # many pulls wait, with a login
         38,  # the same
         54,  # the holders crawl, and most hosts have a broken pod
+        72,  # the outage breaks off the only pull of a tag's new image
         374,  # a holder sends several wrong layers
         126006,  # the same, and it could send stripes in the second attempt
         422295867,  # the same, in a shared download

@@ -65,6 +65,21 @@ def test_whether_a_confirmation_is_news(
     assert board.is_news(own, Holders(differ=has_other_holder), marked_at) is is_news
 
 
+@pytest.mark.parametrize(
+    ("heard_s_ago", "is_news"),
+    [
+        pytest.param(30, False, id="the deleted mark may still be in its filter"),
+        pytest.param(300, True, id="it has missed the broadcast"),
+    ],
+)
+def test_news_is_repeated_for_a_peer_that_keeps_its_mark(heard_s_ago: float, is_news: bool) -> None:
+    board = NewsBoard()
+    board.record(News(SUBJECT, OLD_IMAGE, confirmed_at=0), now=0)
+    own = News(SUBJECT, OLD_IMAGE, confirmed_at=heard_s_ago)
+
+    assert board.is_news(own, Holders(differ=False, have_mark=True), marked_at=None) is is_news
+
+
 def test_a_late_broadcast_does_not_replace_a_later_confirmation() -> None:
     board = NewsBoard()
 
