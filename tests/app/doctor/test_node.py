@@ -40,6 +40,12 @@ def test_a_problem_of_the_key_file_is_passed_on(node: FakeNode) -> None:
     assert_fault(node, "key-file-unusable", text="its own text")
 
 
+def test_a_problem_of_the_options_file_is_passed_on(node: FakeNode) -> None:
+    node.facts["problems"] = {"options-file-unusable": "its own text"}
+
+    assert_fault(node, "options-file-unusable", text="its own text")
+
+
 def test_a_problem_with_keeping_layers_is_passed_on(node: FakeNode) -> None:
     node.facts["problems"] = {"layers-not-kept": "its own text"}
 
