@@ -32,7 +32,7 @@ _ADVICE = {
     "tag_moved": _Advice(
         cause="the tag's new image is on no running node",
         value="staleTags",
-        fix="start a node with the new image, or let staleTags (--stale-tags) match {}. Pods then get an old image.",
+        fix="if a stopped node has the new image, start it. Or let staleTags (--stale-tags) match {}, for the old one.",
     ),
 }
 _HANG_ADVICE = (
