@@ -74,7 +74,7 @@ class Finding:
     what: str
     #: Who is to blame: the names of peers, or a phrase for an unknown machine. Empty if it is the inspected node.
     about: tuple[str, ...] = ()
-    #: For an error that affects only the pulls which use certain hosts.toml files, these files.
+    #: For a fault that affects only the pulls which use certain hosts.toml files, these files.
     hosts_files: tuple[Path, ...] = ()
 
     @property

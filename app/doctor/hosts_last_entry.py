@@ -22,7 +22,7 @@ from app.oci.entry import Entry
 
 def judge_last_entries(certs_dir: Path, finder: MirrorFinder, registries: Collection[str]) -> Iterator[Finding]:
     """Yield those of the `registries` whose file needs a last entry, and has none."""
-    affected = []
+    affected = {}
     for registry in sorted(registries):
         # The mirror never resolves the tags of some registries, such as those on `localhost`.
         if not is_learnable(registry):
@@ -30,10 +30,11 @@ def judge_last_entries(certs_dir: Path, finder: MirrorFinder, registries: Collec
 
         file = read_file_for(certs_dir, registry)
         if _needs_last_entry(file, finder) and Entry.LAST not in file.entries:
-            affected.append(f"{registry} ({file.path})")
+            affected[registry] = file.path
 
     if affected:
-        yield Finding("hosts-single-entry", ", ".join(affected))
+        what = ", ".join(f"{registry} ({path})" for registry, path in affected.items())
+        yield Finding("hosts-single-entry", what, hosts_files=tuple(affected.values()))
 
 
 def _needs_last_entry(file: InspectedFile, finder: MirrorFinder) -> bool:

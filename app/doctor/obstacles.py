@@ -22,6 +22,8 @@ from app.hosts.registries import Registry
 
 #: Errors of these topics can keep containerd from its mirror.
 _PULL_TOPICS = (Topic.SETTINGS, Topic.DOCKER, Topic.HOSTS, Topic.TEST_PULL)
+#: With these faults, containerd asks its mirror, but that may not learn of an outage.
+_OUTAGE_FAULTS = ("outages-unnoticed", "checks-blocked", "hosts-single-entry")
 
 
 @dataclass(frozen=True)
@@ -40,6 +42,11 @@ class PullObstacles:
             return Diagnosis.of(errors)
         return Diagnosis.of(self._judge_hosts_file(registry))
 
+    def of_outage(self, registry: str) -> list[str]:
+        """Return the names of the known faults that may keep the mirror from noticing this registry's outage."""
+        diagnosis = self.doctor.latest() or Diagnosis()
+        return [each.name for each in diagnosis.findings if each.name in _OUTAGE_FAULTS and _concerns(each, registry)]
+
     def _judge_hosts_file(self, registry: str) -> Iterator[Finding]:
         # A pod may not see the files, and then we can't name an obstacle.
         with suppress(OSError):
@@ -50,8 +57,10 @@ class PullObstacles:
 
 
 def _can_affect_pulls(finding: Finding, registry: str) -> bool:
-    if not finding.is_error or finding.fault.topic not in _PULL_TOPICS:
-        return False
+    return finding.is_error and finding.fault.topic in _PULL_TOPICS and _concerns(finding, registry)
+
+
+def _concerns(finding: Finding, registry: str) -> bool:
     if not finding.hosts_files:
         return True
 

@@ -25,6 +25,7 @@ from app.admin.analysis.lost_images import BlobSearch
 from app.admin.analysis.prediction import PullPredictor
 from app.admin.documents import StartProblem, StartVerdict
 from app.doctor.diagnosis import join_names
+from app.names.decision import TagAction
 from app.names.resolver import DeclinedName, describe_pool
 from app.oci.key import Key
 from app.oci.platform import own_platform
@@ -138,6 +139,11 @@ class StartJudge:
         predictor = PullPredictor(self._names, pull.name, located.image, is_for_new_node=True)
         result = predictor.resolve_for_pod(pull.secret_hashes)
         if not isinstance(result, DeclinedName):
+            # The prediction assumes that the mirror notices the outage.
+            needs_outage = result.action is TagAction.RESOLVE_OUTAGE
+            if needs_outage and (faults := self.explainer.obstacles.of_outage(pull.name.registry)):
+                node = self.explainer.node.config.node_name
+                yield StartProblem("unknown", f"{join_names(faults)} may keep {node} from noticing an outage")
             return
 
         # A grant would not help if the cluster refuses the image to every pod.

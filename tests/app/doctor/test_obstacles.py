@@ -71,6 +71,17 @@ def test_a_missing_mirror_is_an_obstacle_even_if_the_diagnosis_does_not_name_the
     assert obstacle.what.startswith("b.test ")
 
 
+def test_a_missing_last_entry_hides_only_the_outages_of_its_own_registry(node: FakeNode) -> None:
+    node.containerd.registries_of_images = ("a.test", "b.test")
+    node.write_hosts("a.test", MIRROR_TABLE)
+    node.write_hosts_with_last_entry("b.test", MIRROR_TABLE)
+    obstacles = _create_obstacles(node.certs_dir)
+    obstacles.doctor.diagnosis = node.diagnose()
+
+    assert obstacles.of_outage("a.test") == ["hosts-single-entry"]
+    assert obstacles.of_outage("b.test") == []
+
+
 def test_a_fault_in_the_settings_of_containerd_is_an_obstacle(certs_dir: Path) -> None:
     config_path_unset = Finding("config-path-unset", "config.toml")
     obstacles = _create_obstacles(certs_dir)

@@ -14,6 +14,8 @@ import pytest
 from gevent.pywsgi import WSGIServer
 from structlog.testing import capture_logs
 
+from app.doctor.diagnosis import Diagnosis, Finding
+from app.doctor.node_doctor import NodeDoctor
 from app.hosts.exchange import save_kubelet_records, save_pool, save_routes
 from app.hosts.kubelet import KubeletGrant, KubeletRecords
 from app.hosts.routes import Route, Routes
@@ -207,6 +209,18 @@ def test_a_secret_is_of_no_use_if_the_mirror_may_not_ask_for_it(mirrors: Mirrors
     mirrors.start(**settings)
 
     assert mirrors.causes_at(mirrors.holder, PRIVATE, OLD_HASH) == ["pool"]
+
+
+@pytest.mark.parametrize("fault", ["outages-unnoticed", "checks-blocked", "hosts-single-entry"])
+def test_a_node_that_may_not_notice_an_outage_promises_no_start(
+    mirrors: Mirrors, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    mirrors.start(immutable_tags="ungranted")
+    monkeypatch.setattr(NodeDoctor, "latest", lambda _doctor: Diagnosis((Finding(fault, "detail"),)))
+
+    assert mirrors.causes_at(mirrors.holder, CLOUD) == ["unknown"]
+    assert mirrors.causes_at(mirrors.holder, PRIVATE) == ["pool"]
+    assert mirrors.causes_at(mirrors.holder, "reg.test/ungranted:1") == []  # it needs no outage
 
 
 def test_the_next_pod_gets_the_present_secrets_of_its_service_account(mirrors: Mirrors, kubectl: FakeKubectl) -> None:
