@@ -109,7 +109,8 @@ def pre_pull(
     run no code of the images. You need the role `edit` in the namespace.
 
     The pods pull with the policy Always, so that the registry approves the present secrets, even on a node that has
-    the images. If the registry is down, and with --keep or --dry-run, they have the workload's policy instead.
+    the images. If the registry is down, and with --keep or --dry-run, they have the workload's policy instead. For a
+    workload with the policy Never, they have Kubernetes' default.
 
     A pre-pull only saves time, so it fails only if a kubelet can't pull an image. A full or lost node, a quota, a
     policy or the timeout gives a warning.
@@ -142,8 +143,10 @@ def pre_pull(
 
     run = PrePullRun(client, manifest, target.nodes, timeout_s=timeout or inf, keep_daemon_set=keep)
 
-    # Pods that stay must be able to restart without the registry.
-    state = run.execute() if keep else _run_with_approval(run, build(pulling_always(overrides)))
+    # Pods that stay must be able to restart without the registry. A workload that never pulls needs no grant, and its
+    # imported image must not give way to whatever a registry has under that name.
+    never_pulls = any(each.get("imagePullPolicy") == "Never" for each in target.pod_spec.get("containers", ()))
+    state = run.execute() if keep or never_pulls else _run_with_approval(run, build(pulling_always(overrides)))
     _fail_or_warn(state, require_all=require_all)
 
 

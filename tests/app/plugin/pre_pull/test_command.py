@@ -205,3 +205,14 @@ def test_the_pods_pull_always_unless_the_registry_is_down(
     containers = [manifest["spec"]["template"]["spec"]["containers"][0] for manifest in manifests]
     assert [container.get("imagePullPolicy") for container in containers] == policies
     assert process.returncode == exit_code, process.stderr
+
+
+def test_the_registry_does_not_replace_the_image_of_a_workload_that_never_pulls(tmp_path: Path) -> None:
+    template = {"spec": {"containers": [{"image": "a:1", "imagePullPolicy": "Never"}]}}
+    workload = {"kind": "Deployment", "metadata": {"name": "web"}, "spec": {"template": template}}
+    script = f"""[ "$2" = deployment/web ] && echo '{json.dumps(workload)}' && exit\n{PULLS_ONLY_IF_NOT_PRESENT}"""
+
+    process = _run_pre_pull(tmp_path, "deployment/web --all-nodes", kubectl_script=script)
+
+    assert "Always" not in (tmp_path / "manifests").read_text()
+    assert process.returncode == 0, process.stderr
