@@ -121,6 +121,16 @@ def test_a_deployment_stands_for_its_pods(kubectl: FakeKubectl, fields: Json, im
     assert _needs() == [f"deployment/shop/web needs {image}" for image in images]
 
 
+def test_a_running_job_does_not_hide_the_new_image_of_its_cronjob(kubectl: FakeKubectl) -> None:
+    new = workload("nightly", pod_spec(GONE))
+    old = pod_spec("reg.test/old:1")
+    kubectl.set_list("cronjobs.batch", new | {"spec": {"jobTemplate": {"spec": new["spec"]}}})
+    kubectl.set_list("jobs.batch", workload("nightly-1", old, owner="CronJob/nightly"))
+    kubectl.set_list(PODS, pod("nightly-1-a", old, owner="Job/nightly-1"))
+
+    assert f"cronjob/shop/nightly needs {GONE}" in _needs()
+
+
 def test_pods_that_never_start_elsewhere_are_left_out(kubectl: FakeKubectl) -> None:
     deleted = pod("deleted", pod_spec(GONE)) | {"metadata": metadata("deleted") | {"deletionTimestamp": "2026"}}
     kubectl.set_list(PODS, pod("static", pod_spec(GONE), owner="Node/node-0"), deleted)
