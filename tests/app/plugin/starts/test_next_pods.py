@@ -131,6 +131,13 @@ def test_a_running_job_does_not_hide_the_new_image_of_its_cronjob(kubectl: FakeK
     assert f"cronjob/shop/nightly needs {GONE}" in _needs()
 
 
+def test_one_long_name_does_not_make_the_other_workloads_unknown(kubectl: FakeKubectl) -> None:
+    longest = f"{'.'.join(['a' * 63] * 4)}/{'b' * 255}@sha512:{'1' * 128}"
+    kubectl.set_list(PODS, pod("odd", pod_spec(longest)), pod("web", pod_spec(GONE)))
+
+    assert _report()["workloads"]["failing"] == ["pod/shop/odd", "pod/shop/web"]
+
+
 def test_pods_that_never_start_elsewhere_are_left_out(kubectl: FakeKubectl) -> None:
     deleted = pod("deleted", pod_spec(GONE)) | {"metadata": metadata("deleted") | {"deletionTimestamp": "2026"}}
     kubectl.set_list(PODS, pod("static", pod_spec(GONE), owner="Node/node-0"), deleted)
