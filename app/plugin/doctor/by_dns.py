@@ -169,7 +169,7 @@ def _report_and_exit(
     diagnoses: Sequence[DiagnosisInfo], *, expected_count: int, silent_nodes: Sequence[str] = (), as_json: bool
 ) -> NoReturn:
     """Print the report. It is a fault if fewer than `expected_count` nodes have responded."""
-    diagnoses = [_excuse_past_restarts(diagnosis) for diagnosis in diagnoses]
+    diagnoses = [_excuse_past_faults(diagnosis) for diagnosis in diagnoses]
     responding_count = _count_responding_nodes(diagnoses)
     if responding_count >= expected_count:
         # Refused pulls are no fault of the release, and its rollback would restart all mirrors in an outage.
@@ -187,13 +187,14 @@ def _report_and_exit(
     print_and_exit({"healthy": code is ExitCode.OK, "nodes": diagnoses}, blocks, code, as_json=as_json)
 
 
-def _excuse_past_restarts(diagnosis: DiagnosisInfo) -> DiagnosisInfo:
-    """Make a notice of the warning that the mirror has restarted. It has just responded, so it runs now.
+def _excuse_past_faults(diagnosis: DiagnosisInfo) -> DiagnosisInfo:
+    """Make notices of the warnings that the mirror has restarted, and that an outage has left an old image.
 
-    The warning lasts for an hour. Tools such as Flux roll a release back if its test fails.
+    They last for an hour and for a day. Tools such as Flux roll a release back if its test fails, which mends neither.
     """
+    past_faults = "mirror-restarts", "image-outdated"
     findings = [
-        replace(finding, severity=Severity.NOTICE) if finding.name == "mirror-restarts" else finding
+        replace(finding, severity=Severity.NOTICE) if finding.name in past_faults else finding
         for finding in diagnosis.findings
     ]
     return replace(diagnosis, findings=findings)

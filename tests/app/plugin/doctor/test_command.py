@@ -396,9 +396,13 @@ def test_helm_test_fails_if_the_daemon_set_has_no_node(helm_test: HelmTest) -> N
 
 @pytest.mark.parametrize(
     ("fault", "severity", "code"),
-    [("mirror-restarts", "notice", ExitCode.OK), ("cpu-throttled", "warning", ExitCode.FAULT)],
+    [
+        ("mirror-restarts", "notice", ExitCode.OK),
+        ("image-outdated", "notice", ExitCode.OK),
+        ("cpu-throttled", "warning", ExitCode.FAULT),
+    ],
 )
-def test_unlike_other_warnings_past_restarts_do_not_fail_helm_test(
+def test_unlike_other_warnings_those_about_the_past_do_not_fail_helm_test(
     mirrors: list[StubApi], helm_test: HelmTest, fault: str, severity: str, code: ExitCode
 ) -> None:
     _make_healthy(mirrors)
