@@ -81,7 +81,7 @@ def cluster_report(
 
     inspected = [diagnosis for diagnosis in diagnoses if not _is_from_kubernetes(diagnosis)]
     conclusion = f"{counted(len(inspected), 'node')} inspected"
-    if not any(diagnosis.findings or diagnosis.skipped for diagnosis in (*diagnoses, *of_cluster)):
+    if not any(each.findings or each.skipped or each.refused for each in (*diagnoses, *of_cluster)):
         conclusion += f", the mirrors are healthy{_SEE_EVENTS}"
     yield Paragraph(conclusion)
 

@@ -248,6 +248,13 @@ def test_refused_pulls_fail_the_doctor_but_not_the_test_of_a_release(mirrors: li
     assert _run_doctor_by_dns(mirrors).exit_code == ExitCode.OK
 
 
+def test_the_report_of_a_cluster_with_refused_pulls_does_not_end_with_healthy(mirrors: list[StubApi]) -> None:
+    _make_healthy(mirrors)
+    mirrors[0].respond_with(_diagnosis("n1") | {"outages": ["z.test"], "refused": [_refused("shop/web")]})
+
+    assert _run_doctor_by_dns(mirrors).stdout.splitlines()[-1] == "3 nodes inspected"
+
+
 @pytest.mark.parametrize(
     ("refused", "text"),
     [
