@@ -37,7 +37,7 @@ def explain_workload(api: ApiClient, subject: ObjectName, *, as_json: bool) -> N
     verdicts = list(StartSurvey(tunnel, nodes, api.kubernetes_nodes).judge(pods))
     report = StartReport.of(verdicts, listing.gap)
 
-    would_start = None if report.diagnosis.skipped else True
+    would_start = None if report.unknown or report.diagnosis.skipped else True
     if report.failing:
         would_start = False
 
@@ -66,9 +66,10 @@ def _blocks(subject: ObjectName, images: list[str], report: StartReport) -> Iter
     where = "on a node that lacks its images"
     if report.failing:
         yield Paragraph(f"Without its registry, it would not start {where}.", f"bold {REGISTRY_STYLE}")
-    elif diagnosis.skipped:
+    elif report.unknown or diagnosis.skipped:
         yield Paragraph("Whether it would start without its registry is unknown.", "bold")
     elif not images:
-        yield Paragraph("It would pull nothing: it starts no further pod, or has `imagePullPolicy: Never`.", "bold")
+        reasons = "it starts no further pod, is a static pod, or has `imagePullPolicy: Never`"
+        yield Paragraph(f"It needs no image on another node: {reasons}.", "bold")
     else:
         yield Paragraph(f"Even without its registry, it would start {where}.", f"bold {PEERS_STYLE}")

@@ -33,6 +33,13 @@ class Placement:
         """Return whether the pod is on a node for which no mirror is meant, as with Windows or Fargate."""
         return bool(spec.node_name) and spec.node_name not in self._nodes_with_mirror
 
+    def fits_silent_mirror(self, spec: PodSpec) -> bool:
+        """Return whether the pod's node, or one that it could get, has a mirror that has not named its group."""
+        silent_nodes = self._nodes_with_mirror - self._groups_by_node.keys()
+        if spec.node_name:
+            return spec.node_name in silent_nodes
+        return any(self._fits(spec, node) for node in silent_nodes)
+
     def groups_for(self, spec: PodSpec) -> list[NodeGroup]:
         """Return the group of the pod's node. If it has no node, return all groups that the scheduler could choose."""
         if spec.node_name:

@@ -21,7 +21,7 @@ from app.plugin.kubernetes_objects import KubernetesNode
 from app.plugin.starts.next_pods import NextPod, SecretNames
 from app.plugin.starts.placement import NodeGroup, Placement
 from app.plugin.starts.pull_secrets import PodLogins, PullSecrets
-from app.plugin.starts.verdicts import WorkloadVerdict
+from app.plugin.starts.verdicts import NO_FITTING_NODE, WorkloadVerdict
 from app.plugin.tunnel import Tunnel
 from app.plugin.workloads import ObjectName
 
@@ -69,7 +69,7 @@ class StartSurvey:
             for group in groups:
                 needs_by_group[group] |= needs
             if not groups:
-                problem = _NO_MIRROR if self._placement.lacks_mirror(pod.spec) else _NO_REPORT
+                problem = self._why_no_group(pod)
                 yield from (need.with_problems([problem]) for need in needs)
 
         for group, needs in needs_by_group.items():
@@ -79,6 +79,11 @@ class StartSurvey:
                 yield from self._judge_in_group(group, needs)
             except (ApiError, KubectlError) as error:
                 yield from (need.with_problems([StartProblem("unknown", error.message)]) for need in needs)
+
+    def _why_no_group(self, pod: NextPod) -> StartProblem:
+        if self._placement.lacks_mirror(pod.spec):
+            return _NO_MIRROR
+        return _NO_REPORT if self._placement.fits_silent_mirror(pod.spec) else NO_FITTING_NODE
 
     def _judge_in_group(self, group: NodeGroup, needs: Collection[_Need]) -> list[WorkloadVerdict]:
         with closing(self._tunnel.to_one_of(self._placement.nodes_by_group[group])) as tunnel:

@@ -16,6 +16,8 @@ _FAULTS_BY_CAUSE = {
     "image": "image-on-no-node",
     "excluded": "image-excluded",
 }
+#: This gets a notice, unlike other unknowns. A pool that is scaled to zero must not fail each run of the doctor.
+NO_FITTING_NODE = StartProblem("unknown", "no node with a mirror fits its pods now")
 
 
 class WorkloadVerdict(NamedTuple):
@@ -40,13 +42,17 @@ class StartReport:
         """`gap` says why workloads may be missing, or is empty."""
         workloads = set()
         failing = set()
+        unplaced = set()
         findings = set()
         unknown_by_reason: defaultdict[str, set[str]] = defaultdict(set)
         for each in verdicts:
             name = each.workload.with_namespace
             workloads.add(name)
             for problem in each.verdict.problems:
-                if problem.cause == "unknown":
+                if problem == NO_FITTING_NODE:
+                    unplaced.add(name)
+                    findings.add(Finding("workload-without-node", f"{name}: {problem.text}"))
+                elif problem.cause == "unknown":
                     unknown_by_reason[problem.text].add(name)
                 else:
                     failing.add(name)
@@ -60,7 +66,7 @@ class StartReport:
             tuple(Skipped(Topic.WORKLOADS, reason) for reason in reasons),
         )
 
-        unknown = set().union(*unknown_by_reason.values()) - failing
+        unknown = unplaced.union(*unknown_by_reason.values()) - failing
         return cls(sorted(workloads - failing - unknown), sorted(failing), sorted(unknown), DiagnosisInfo.of(diagnosis))
 
 

@@ -32,6 +32,7 @@ FAULTS_OF_THE_COMMAND = {
     "layers-on-no-node",
     "image-on-no-node",
     "image-excluded",
+    "workload-without-node",
     "image-absent",
     "imports-differ",
     "image-unprotected",

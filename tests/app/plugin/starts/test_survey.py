@@ -264,6 +264,21 @@ def test_only_the_secrets_of_pods_that_need_one_are_read(mirrors: Mirrors, kubec
     assert [text for text in ("old-password", OLD_HASH, TOKEN.split()[1]) if text in everything] == []
 
 
+def test_a_workload_that_fits_no_present_node_is_unknown_but_fails_no_doctor(
+    mirrors: Mirrors, kubectl: FakeKubectl
+) -> None:
+    mirrors.start()
+    kubectl.set_list("jobs.batch", workload("training", pod_spec(CLOUD, nodeSelector={"pool": "gpu"})))
+
+    report = json.loads(run_plugin("doctor", "--json").stdout)["workloads"]
+
+    assert report["unknown"] == ["job/shop/training"]
+    assert [(each["name"], each["severity"]) for each in report["diagnosis"]["findings"]] == [
+        ("workload-without-node", "notice")
+    ]
+    assert report["diagnosis"]["skipped"] == []
+
+
 def test_a_secret_that_the_user_may_not_read_is_unknown(mirrors: Mirrors, kubectl: FakeKubectl) -> None:
     mirrors.start()
     kubectl.forbid("Secret", "shop", "hidden")
