@@ -7,6 +7,7 @@ then gets a further pod on the node `empty`. Only those with `imagePullPolicy: A
 
 import json
 import re
+import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -17,6 +18,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from lab import built_image
+from lab.docs.blocks import shell_blocks
 from lab.images import TestImage, build_image, tar_layer
 from lab.kubernetes.api import APPS, has_ready_condition
 from lab.kubernetes.cluster import DEFAULT_NAMESPACE, Cluster
@@ -342,19 +344,30 @@ def test_the_doctor_names_exactly_the_pods_that_then_fail_and_its_fixes_start_al
     assert week.would_start("new-rotated") is False
     assert week.would_start("new-rotated-restarted") is True
 
+    # Where the kubelet keeps records, a pre-pull renews a grant. Elsewhere, the repository must be shared.
+    shared = [f"{REGISTRY}/{WORKLOADS[name].repository}" for name in predicted if WORKLOADS[name].holder == "old"]
+    placeholders = {"registry.example/team": ",".join(shared)}
+    (share_repositories,) = shell_blocks("docs/how-to/runbooks.md", "RyktePullsRefused", placeholders)
+
     with week.outage():
         assert week.start_further_pods() == predicted.keys()
 
-    # Where the kubelet keeps records, a pre-pull renews a grant. Elsewhere, the repository must be shared.
-    shared = [f"{REGISTRY}/{WORKLOADS[name].repository}" for name in predicted if WORKLOADS[name].holder == "old"]
-    week.rykte.install({"sharedRegistries": shared})
+        exit_code, report = week.run_plugin("doctor")
+        print(report)
+        assert exit_code == 1
+        assert re.match(rf"outage: {REGISTRY} .* {len(predicted)} pulls were refused", " ".join(report.split()))
+
+        week.cluster.run_shell(share_repositories)
+        upgraded_at = time.monotonic()
+        for node in week.cluster.nodes:
+            for repository in shared:
+                week.rykte.wait_until_granted(node, f"{repository}:1")
+        print(f"the value was in force on all nodes after {time.monotonic() - upgraded_at:.0f} s")
+
     for name in predicted:
         if WORKLOADS[name].holder == "new":
             assert week.pre_pull(name) == 0
     week.empty_the_node()
-    for node in week.cluster.nodes:  # the doctor asks only one mirror of the pool
-        for repository in shared:
-            week.rykte.wait_until_granted(node, f"{repository}:1")
     wait_until_equal("the doctor's findings", week.ask_doctor, {}, timeout_s=120)
 
     with week.outage():
