@@ -88,7 +88,7 @@ def test_a_copy_is_refused_if_a_later_import_is_gone_and_works_again_after_a_rol
     import_image(shared_lab, first, name, make_image("new gone"))
     wait_until_marked(second, name)
     first.containerd.ctr("images", "rm", name)
-    wait_until_forgotten(name, holder=first, at=empty)
+    wait_until_forgotten(name, holder=first, at=empty, timeout_s=90)  # a filter is rebuilt once a minute
     assert "another build was imported later" in try_pull_build(empty, name)
 
     import_image(shared_lab, first, name, old)
