@@ -22,6 +22,7 @@ After a partition, a stock Serf agent can also deliver the news minutes late, an
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
 from random import Random
@@ -98,6 +99,8 @@ class TagMoves:
         self._planned: LimitedDict[tuple[Key, bool], _PlannedBroadcast] = LimitedDict(MAX_IMAGE_NAMES)
         #: It marks this node's own image at once, and also if no peer needs a broadcast.
         self._own_early_news: LimitedDict[Key, News] = LimitedDict(MAX_IMAGE_NAMES)
+        #: The keys of marks that this node has advertised, by their manifest.
+        self._mark_keys: dict[Digest, set[int]] = {}
         self._task = BackgroundTask("tag moves", self._run, retry_s=_BUDGET_DELAY_S)
 
     def start(self) -> None:
@@ -139,6 +142,11 @@ class TagMoves:
             self._plan_broadcast(planned, earliest_at=self.clock())
         self.record_change(tag)
 
+    def record_removal(self, digest: Digest) -> None:
+        """Call this when the store has lost a blob."""
+        for key in self._mark_keys.pop(digest, ()):
+            self.directory.withdraw(key)
+
     def record_change(self, tag: Key) -> None:
         """Call this when the tag's record has changed. A slow pull can store an image after the news of the next."""
         self._changed.setdefault(tag, False)
@@ -172,10 +180,8 @@ class TagMoves:
     def _compare_changed_tags(self) -> None:
         for tag in in_turns(list(self._changed)):
             is_confirmed = self._changed.pop(tag, False)
-            try:
+            with suppress(StoreError):  # the image is gone
                 self._compare_with_news(tag, is_confirmed=is_confirmed)
-            except StoreError:  # the image is gone
-                self.directory.withdraw(tag.mark_fingerprint)
 
     def _compare_with_news(self, tag: Key, *, is_confirmed: bool) -> None:
         """Set or delete the mark of this node's image, and plan a broadcast if that image is the more recent one."""
@@ -273,10 +279,11 @@ class TagMoves:
         tag = planned.tag
         agreeing = self.directory.peers_showing(tag, planned.digest)
         have_other_image = any(member.name not in agreeing for member in self.directory.candidates(tag.fingerprint))
+        with_mark = self.directory.candidates(tag.mark_fingerprint(planned.digest))
         holders = Holders(
             differ=have_other_image or not self.directory.first_sync.is_set(),
             alone_since=-inf if agreeing else planned.manifest_at,
-            have_mark=any(member.name in agreeing for member in self.directory.candidates(tag.mark_fingerprint)),
+            have_mark=any(member.name in agreeing for member in with_mark),
         )
         marked_at = self._marked_at(tag, planned.digest, TagEvent.OUTDATED)
         return [news for news in planned.news if self._board.is_news(news, holders, marked_at)]
@@ -289,11 +296,15 @@ class TagMoves:
 
     def _advertise_mark(self, tag: Key, digest: Digest) -> None:
         """Show in the filter whether the image has a mark, so that the next node to confirm it tells us."""
+        # The key stays when the tag moves on, until the manifest goes. A withdrawal rebuilds the filter, so in each
+        # rollout, every node would fetch the filters of all others.
+        key = tag.mark_fingerprint(digest)
         if self._marked_at(tag, digest, TagEvent.OUTDATED) is not None and self._may_name(tag):
+            self._mark_keys.setdefault(digest, set()).add(key)
             # All holders get their mark at the same moment. If they are many, the key is left to anti-entropy.
-            self.directory.announce(tag.mark_fingerprint, popularity_key=tag.fingerprint)
+            self.directory.announce(key, popularity_key=tag.fingerprint)
         else:
-            self.directory.withdraw(tag.mark_fingerprint)
+            self.directory.withdraw(key)
 
     def _to_monotonic(self, unix_time: float) -> float:
         return self.clock() - (self.confirmations.clock() - unix_time)

@@ -209,6 +209,20 @@ def air_gap(cluster: Cluster) -> Cluster:
 # -- with a registry --
 
 
+def test_a_rollout_withdraws_no_key_until_the_old_manifest_goes(cluster: Cluster) -> None:
+    """Each withdrawal makes all peers fetch the node's filter."""
+    first, second = cluster.add(2)
+    for node in first, second:
+        node.pull(OLD)
+
+    first.pull(NEW)
+    second.pull(NEW)
+    assert second.keys == {TAG.mark_fingerprint(OLD.digest)}
+
+    second.moves.record_removal(OLD.digest)
+    assert second.keys == set()
+
+
 def test_a_tag_that_never_moves_is_never_broadcast(cluster: Cluster) -> None:
     for node in cluster.add(3):
         node.pull(OLD)
