@@ -82,7 +82,7 @@ INCIDENTS_BY_ROW = {
     ],
     "The node's credential provider fails too, as on a new node while ECR's token API is down, so the pod has no "
     "secret": [Incident("no-provider", status_behind_login=500, pod_login="", error_pattern="pull access denied")],
-    "The registry wrongly refuses good secrets": [
+    "The registry wrongly refuses good secrets, which also costs their grants": [
         Incident("good-secret", token_status=401, error_pattern="401 Unauthorized")
     ],
     "Any outage of a registry that is named `localhost` or `127.0.0.1`, as with Zarf": [

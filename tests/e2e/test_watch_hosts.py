@@ -63,6 +63,7 @@ def running_watch_hosts(directory: Path) -> Iterator["subprocess.Popen[bytes]"]:
         f"--key-file={directory}/keys",
         f"--exchange-dir={directory}",
         f"--kubelet-dir={directory}/kubelet",
+        "--node-name=n1",
         "--pool-of=",  # there is no API server
     ]
     command = [*prefix_to_run_as(container), *container["command"], *container["args"], *own_paths]
