@@ -21,7 +21,7 @@ from lab.nodes.upstream import LOGIN
 from lab.waiting import wait_until_equal
 from tests.app.plugin.fake_kubectl import FakeKubectl, mirror_pod, run_plugin
 from tests.app.plugin.starts.objects import pod, pod_spec, pull_secret
-from tests.integration.chart_nodes import try_pull
+from tests.integration.chart_nodes import is_containerd_1, try_pull
 from tests.integration.owners_cluster import OwnersCluster, installed_cluster
 from tests.integration.scripted import ScriptedRegistry
 
@@ -62,7 +62,9 @@ def ask_doctor() -> dict[str, str]:
     return {each["what"].split()[0].removeprefix("pod/shop/"): each["name"] for each in diagnosis["findings"]}
 
 
-def test_the_doctor_names_exactly_the_pods_that_then_fail(owners: OwnersCluster, kubectl: FakeKubectl) -> None:
+def test_the_doctor_names_exactly_the_pods_that_then_fail(
+    release: Release, owners: OwnersCluster, kubectl: FakeKubectl
+) -> None:
     holder = owners.holder
     with owners.new_registry() as registry:
         registry.tokens[LOGINS["rotated"]] = "member"
@@ -100,6 +102,9 @@ def test_the_doctor_names_exactly_the_pods_that_then_fail(owners: OwnersCluster,
             "torn": "layers-on-no-node",
             "unused": "image-on-no-node",
         }
+        # The holder has pulled with a secret, and containerd 1.x can't check whether it has needed that.
+        if is_containerd_1(release):
+            predicted["public"] = "secret-without-grant"
         wait_until_equal("the doctor's findings", ask_doctor, predicted, timeout_s=60)
         refusal = try_pull(holder, names["private"], f"{LOGIN}-wrong")
 
