@@ -208,7 +208,8 @@ def test_a_mirror_serves_old_and_new_images_after_containerd_restarts(lab: Lab):
     # A pull that comes before the mirror has connected again earns no grant, so the registry must approve this one.
     requests = lab.upstream.requests_during(lambda: lab.nodes["n2"].pull(f"team/restart@{new.digest}"))
     assert lab.nodes["n2"].has_whole(new)
-    assert [request for request in requests if "/blobs/" in request.path] == []
+    # The holder may still be checking whether the image is public, with a HEAD for a blob that does not exist.
+    assert [request for request in requests if any(f"/blobs/{digest}" in request.path for digest in new.digests)] == []
 
     lab.stop_upstream()
     lab.nodes["n3"].pull(f"team/restart@{old.digest}")
