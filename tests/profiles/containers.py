@@ -80,7 +80,7 @@ def container_command(node: Node, pod: Spec, container: Spec, root: Path, volume
 
     # The kubelet sets this variable in each container, and replaces `$(NAME)` in the arguments.
     environment = {"KUBERNETES_SERVICE_HOST": "127.0.0.1", **container_environment(node, container)}
-    arguments = [re.sub(r"\$\((\w+)\)", lambda match: environment[match[1]], arg) for arg in container.get("args", ())]
+    arguments = [_expand(argument, environment) for argument in container.get("args", ())]
 
     return [
         *chroot_prefix(root, root_access=root_access, mounts=mounts, programs=COMMAND.parent),
@@ -99,10 +99,15 @@ def container_environment(node: Node, container: Spec) -> dict[str, str]:
     environment = {}
     for variable in container.get("env", ()):
         if "value" in variable:
-            environment[variable["name"]] = variable["value"]
+            environment[variable["name"]] = _expand(variable["value"], environment)
         else:
             environment[variable["name"]] = pod_fields.get(variable["valueFrom"]["fieldRef"]["fieldPath"], "")
     return environment
+
+
+def _expand(text: str, environment: Mapping[str, str]) -> str:
+    """Replace each `$(NAME)`, as the kubelet does in arguments, and in the variables that follow NAME."""
+    return re.sub(r"\$\((\w+)\)", lambda match: environment[match[1]], text)
 
 
 def _setpriv_prefix(security_context: Spec) -> list[str]:
