@@ -79,8 +79,10 @@ def main() -> str | None:
     _print_table(pulls)
     print(f"{other_request_count} requests between the pulls; {idle_share:.0%} of the CPU time was idle")
 
-    paths = [request.path for pull in pulls if pull.node_name == _FROM_PEER for request in pull.requests]
-    return "the registry has sent a blob that a peer had" if any("/blobs/" in path for path in paths) else None
+    # A HEAD for a blob is the mirror's check whether the image is public.
+    requests = [request for pull in pulls if pull.node_name == _FROM_PEER for request in pull.requests]
+    has_sent_blob = any(request.method == "GET" and "/blobs/" in request.path for request in requests)
+    return "the registry has sent a blob that a peer had" if has_sent_blob else None
 
 
 def _start_nodes(lab: Lab) -> None:
