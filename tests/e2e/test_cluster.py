@@ -381,9 +381,10 @@ def assert_commands_show_the_private_registrys_outage(cluster: Cluster, rykte: R
         "pulls pod/stranger -n default": NO_CREDENTIALS,
     }
     for command, expected in expected_by_command.items():
-        # The doctor fails, since the pod without a secret was refused.
-        run = cluster.kubectl_error if command == "doctor" else cluster.kubectl
-        output = run("rykte", *command.split())
+        if command == "doctor":  # it fails, since the pod without a secret was refused
+            output = cluster.kubectl_error("rykte", command)
+        else:
+            output = cluster.run_shell(f"kubectl rykte {command}")  # with stderr, which has the kubelet's message
         print(output)
         in_one_line = " ".join(output.split())
         assert expected in in_one_line, output
