@@ -6,6 +6,7 @@ has nothing to do with a pull's own fallback, but it takes the expected rate, wh
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from math import inf
 
 from app.deadline import settings
 from app.limits import DOWNLOAD_SLOTS, PIECE_BYTES
@@ -63,8 +64,13 @@ def awaits_registry_bytes(pull: Pull) -> bool:
     return any(part.origin is Origin.REGISTRY and part.missing for _, part in pull.open_parts())
 
 
-def root_wait_budget_s(pull: Pull, expected_rate: float, max_slowdown: float) -> float:
+def root_wait_budget_s(pull: Pull, expected_rate: float, max_slowdown: float, *, is_rate_measured: bool) -> float:
     """Return how long the pull can afford to wait for a root whose mirror is restarting."""
+    # Spend no time on a guessed rate, as when a root dies before its first report. If the new root then measured a
+    # higher one, all pulls would be late at once. Case: `test_a_lost_root_costs_at_most_one_more_copy`.
+    if not is_rate_measured and max_slowdown < inf:
+        return 0.0
+
     rest_from_registry_s = pull.missing / expected_rate
     allowed_share = min(1, max_slowdown - 1) / 2  # a half, or less if --max-slowdown is below 2
     return allowed_share * rest_from_registry_s
