@@ -150,6 +150,10 @@ def _kill_victims_mirror(targets: FaultTargets) -> None:
     targets.victim.rykte.kill()
 
 
+def _stop_victims_mirror(targets: FaultTargets) -> None:
+    targets.victim.rykte.stop()
+
+
 def _restart_victims_mirror(targets: FaultTargets) -> None:
     targets.victim.rykte.kill()
     targets.victim.rykte.start()
@@ -283,6 +287,7 @@ CASES = {
         nodes=4, images=[[100] * 3], start_s=_first_node_becomes_root, slow_link=SlowLink(node=1, from_s=4)
     ),
     "mirror-killed": Case(nodes=4, images=[_USUAL_IMAGE], fault=_kill_victims_mirror, max_copies=2.05),
+    "mirror-stopped": Case(nodes=4, images=[_USUAL_IMAGE], fault=_stop_victims_mirror, max_copies=2.05),
     "mirror-restarted": Case(nodes=4, images=[_USUAL_IMAGE], fault=_restart_victims_mirror, max_copies=1.3),
     "coordinator-killed": Case(nodes=4, images=[_USUAL_IMAGE], fault=_kill_idle_mirror),
     # Cells.
