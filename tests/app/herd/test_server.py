@@ -106,6 +106,18 @@ def test_a_long_poll_ends_as_soon_as_a_parent_has_bytes() -> None:
         assert advice.node == "a"
 
 
+def test_a_long_poll_ends_if_its_node_becomes_the_root() -> None:
+    network = Network(*NAMES, clock=FakeClock())
+    _send_to_a(network, parent_request("a"))  # "a" goes to the registry, so "b" has to wait
+    earlier_poll = gevent.spawn(_send_to_a, network, parent_request("b", long_poll_ms=2000))
+    gevent.idle()
+
+    _send_to_a(network, parent_request("b", root="b"))
+
+    # The clock stands still, so the poll's time is not over.
+    assert type(earlier_poll.get(timeout=10)) is AskAgain
+
+
 def test_long_polls_beyond_the_limit_get_their_reply_at_once() -> None:
     network = Network("a", "b", clock=FakeClock())
     _send_to_a(network, parent_request("a"))  # "a" goes to the registry, so "b" has to wait
