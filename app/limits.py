@@ -1,9 +1,12 @@
-"""The limits that several packages must agree on: two of containerd's, and some of our own."""
+"""The limits that several packages must agree on: three of containerd's, and some of our own."""
 
 _MIB = 1024 * 1024
 
 #: containerd downloads this many blobs at a time: for each pull, and from version 2.1 on for all pulls together.
 DOWNLOAD_SLOTS = 3
+#: From versions 2.3.9 and 2.4.4 on, a pull has at most this many layers in the slots and in their queue. It begins with
+#: the first layers of its manifest, and adds the next one whenever a layer is complete.
+MAX_QUEUED_LAYERS = 32
 #: containerd writes a blob to its file in pieces of this size, so the file may show that much less than has arrived.
 PIECE_BYTES = 1 * _MIB
 

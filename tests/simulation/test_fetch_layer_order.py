@@ -18,6 +18,7 @@ from collections.abc import Sequence
 
 import pytest
 
+from app.fetch.settings import LAYER_QUEUE_TIMEOUT_S
 from lab.simulation.pulls import Run
 from lab.simulation.pulls.scenario import MB, REAL_LAYER_ORDERS, Image, Pull, Scenario
 from tests.simulation.outcomes import count_requests, pull_of, pull_of_last_host
@@ -74,6 +75,17 @@ def test_a_small_pull_is_not_reordered(run: Run, layers: list[int]) -> None:
     # A reordered layer would be requested twice. The other three requests are the HEAD and the GET for the manifest,
     # and the GET for the config.
     assert count_requests(outcome) == len(layers) + 3
+
+
+def test_a_pull_with_more_layers_than_fit_into_the_queue_does_not_wait(run: Run) -> None:
+    """containerd queues 32 of the 40 layers, and each further one only when an earlier one is complete."""
+    scenario = pull_from_root(
+        root=host_without_deadline(layer_order=_FORWARDS), children=[], layers=[1 * MB] * 40, uplink=FAST_LINK
+    )
+
+    pull = pull_of_last_host(run(scenario))
+
+    assert pull.seconds < LAYER_QUEUE_TIMEOUT_S
 
 
 def test_a_pull_is_not_reordered_if_a_larger_one_follows(run: Run) -> None:
