@@ -19,8 +19,9 @@ overlap on a node. The kubelet's records and `public_images.py` make up for that
 """
 
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 
 from app.content.store import ContentStore
 from app.content.values import Image, PullSecret
@@ -29,6 +30,7 @@ from app.grants.grants import Grants
 from app.limited_dict import LimitedDict
 from app.oci.key import Digest, Key
 from app.oci.media_types import INDEX_TYPES
+from app.pulls.downloaders import Downloaders, DownloaderSearch
 from app.pulls.leases import Leases
 from app.pulls.resolve import Lease
 from app.pulls.settings import MAX_RUNNING_PULLS
@@ -43,10 +45,9 @@ _MAX_REQUESTS = 4096
 class _ManifestDownload:
     """The latest download of a manifest. containerd lets only one pull at a time download it."""
 
-    lease: Lease
-    #: What the lease held at that moment. Apart from the manifest, that is the index which has led to it, if any.
-    held: Collection[Digest]
-    grantee: Grantee
+    search: DownloaderSearch
+    #: That of the login at this request. None if there was none, since the pull may have logged in for its index.
+    grantee: Grantee | None
     #: When containerd first stored an image with it, and when the oldest pull of the repository began that ran then.
     stored_at: float | None = None
     overlap_began_at: float = 0.0
@@ -58,6 +59,7 @@ class Logins:
 
     store: ContentStore
     leases: Leases
+    downloaders: Downloaders
     grants: Grants
     clock: Callable[[], float]
 
@@ -75,21 +77,25 @@ class Logins:
     def record_download(self, manifest: Key, ask_for_secret: Callable[[], PullSecret | None]) -> None:
         """Record that containerd requests this manifest. `ask_for_secret` returns None if we may not ask. Blocks."""
         self._downloads.pop(manifest, None)
-        found = self.leases.find_downloader(manifest)
-        if found is None:
+        search = self.downloaders.search(manifest)
+        if not search.suspects:
             return
-        lease, held = found
 
         # If the cluster has resolved the name, the registry has never seen the secret.
-        if any(request.resolution.resolver != "registry" for request in lease.requests_in(manifest.repository_name)):
+        requests = (request for lease in search.suspects for request in lease.requests_in(manifest.repository_name))
+        if any(request.resolution.resolver != "registry" for request in requests):
             return
 
-        if lease.id not in self._grantees:
-            secret = ask_for_secret()
-            if secret is None or secret.is_unreadable:
-                return
-            self._grantees[lease.id] = NODE if secret.is_empty else grantee_of(secret, manifest)
-        self._downloads[manifest] = _ManifestDownload(lease, held, self._grantees[lease.id])
+        secret = ask_for_secret()
+        if secret is None:
+            self._downloads[manifest] = _ManifestDownload(search, grantee=None)
+        elif not secret.is_unreadable:
+            grantee = NODE if secret.is_empty else grantee_of(secret, manifest)
+            self._downloads[manifest] = _ManifestDownload(search, grantee)
+            search.when_found(partial(self._record_grantee, grantee))
+
+    def _record_grantee(self, grantee: Grantee, lease: Lease) -> None:
+        self._grantees[lease.id] = grantee
 
     def record_image(self, name: Key, image: Image) -> None:
         """Call this when containerd has created or changed the record of this name."""
@@ -99,22 +105,32 @@ class Logins:
             if manifest.repository_name != name.repository_name or not self._is_of_image(manifest, download, target):
                 continue
 
+            lease = download.search.downloader
+            assert lease is not None  # it has held the target
+            grantee = download.grantee or self._grantees.get(lease.id)
+            if grantee is None:
+                continue
+
             if download.stored_at is None:
-                if not download.lease.created_at <= stored_at <= download.lease.ended_at:
+                if not lease.created_at <= stored_at <= lease.ended_at:
                     continue
                 download.stored_at = stored_at
                 download.overlap_began_at = self.leases.oldest_pull_began_at(name.repository_name, stored_at)
 
-            if download.grantee != NODE or self._is_lone_pull_by_cri(name, image, download):
-                self.grants.record(replace(name, reference=target), download.grantee)
+            if grantee != NODE or self._is_lone_pull_by_cri(name, image, download):
+                self.grants.record(replace(name, reference=target), grantee)
                 self._downloads.pop(manifest, None)
 
     def _is_of_image(self, manifest: Key, download: _ManifestDownload, target: Digest) -> bool:
         """Return whether the download's pull has asked for this target, and got a manifest with layers."""
         assert isinstance(manifest.reference, Digest)
         inventory = self.store.inventory
-        is_in_image = target in download.held and target in inventory.targets_containing(manifest.reference)
-        return is_in_image and inventory.media_type(manifest.reference) not in INDEX_TYPES
+        is_in_image = target in inventory.targets_containing(manifest.reference)
+        return (
+            target in download.search.held
+            and is_in_image
+            and inventory.media_type(manifest.reference) not in INDEX_TYPES
+        )
 
     def _is_lone_pull_by_cri(self, name: Key, image: Image, download: _ManifestDownload) -> bool:
         """Return whether CRI has made this record, and no other pull than the download's can have caused that."""

@@ -24,6 +24,7 @@ from app.oci.key import DOCTOR_REGISTRY, Digest, Key
 from app.outages.used import UsedRegistries
 from app.outages.watch import PullWatcher
 from app.pulls.record import TagResolution
+from app.pulls.resolve import Lease
 from app.pulls.table import Pulls
 from app.signals import Signal
 from app.source import Kind, Query, older
@@ -97,10 +98,14 @@ class NameRecorder:
         if not any(map(self.resolver.images.has_holder, self.pulls.names.requested_tags(manifest.repository_name))):
             return
 
-        if found := self.pulls.leases.find_resolved_tag(manifest):
-            tag, pull_began_at = found
-            if not self._resolutions.has_resolved_since(tag, digest, pull_began_at):
-                self.digest_given.send(tag, digest, pull_began_at)
+        search = self.pulls.downloaders.search(manifest)
+
+        def report_digest(downloader: Lease) -> None:
+            tag = search.resolved_tag()
+            if tag and not self._resolutions.has_resolved_since(tag, digest, downloader.created_at):
+                self.digest_given.send(tag, digest, downloader.created_at)
+
+        search.when_found(report_digest)
 
     def record_login(self, download: Query, client: SecretSource) -> None:
         """Learn with which secret a manifest is downloaded, if that can earn a grant. Blocks for the login."""

@@ -25,6 +25,7 @@ Read the files in this order:
   - `refusals.py`: whether a pull has failed after the cluster has refused its name
   - `names.py`: which image name a pull has
 - `resolve.py` and `leases.py`: how steps 1 and 2 are matched, and what the leases then show
+- `downloaders.py`: which lease belongs to the request for a manifest
 - `monitor.py`: the background tasks that drive `Pulls`
 - at the edges: `eviction.py` (a full table), `unseen.py` (pulls that bypass the mirror), `metrics.py`, `settings.py`
 

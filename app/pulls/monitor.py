@@ -57,6 +57,7 @@ class PullMonitor:
         self._tick_task.stop()
         self._poll_task.stop()
         self.pulls.leases.stop()
+        self.pulls.downloaders.stop()
 
     def record_request(self, query: Query) -> None:
         """Call this first for every request, also if another source or none will serve it."""

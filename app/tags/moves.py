@@ -14,7 +14,7 @@ The news has gaps, in which an outage can still give the old image:
 
 - A move is announced within 2 s, and later if the gossip is busy or the tag moves more than four times a minute. Until
   then, only the puller knows of it. Nobody hears of it if that mirror crashes first.
-- There is no early news if the pull may be that of another name (`Leases.find_resolved_tag`).
+- There is no early news if the pull may be that of another name (`DownloaderSearch.resolved_tag`).
 - A holder misses it if its mirror is down or cut off at that moment.
 - An image that was pulled without a mirror is not announced. A pull by digest or under another tag moves no tag.
 
