@@ -42,7 +42,11 @@ log = structlog.get_logger()
 
 #: The longest wait before a check, for each node of the cluster. A result should reach the other nodes in this time.
 _DELAY_PER_NODE_S = 1.0
-#: The part of that wait that is drawn once for each repository. A smaller one gives private repositories more refusals.
+#: A check makes three transfers, and so takes containerd about as long as a small pull. It waits this much longer for
+#: each other pull of the node, so that a crowd of pulls can finish first. Case: `many` of `bench.peers`.
+_DELAY_PER_PULL_S = 0.1
+#: The part of the wait for other nodes that is drawn once for each repository. A smaller one gives private repositories
+#: more refusals.
 _REPOSITORY_SHARE = 0.75
 #: A pause ends when the wall clock is next a multiple of its period, so that all nodes make the same claim for it.
 _REFUSAL_PERIOD_S = 24 * 3600
@@ -128,7 +132,7 @@ class PublicImages:
         now = self.wall_clock()
         for candidate, is_first_holder in self._new:
             delay_s = 0.0 if is_first_holder else self._random_delay_s(candidate.image)
-            heapq.heappush(self._waiting, (now + delay_s, candidate))
+            heapq.heappush(self._waiting, (now + delay_s + self.pulls.unfinished_count * _DELAY_PER_PULL_S, candidate))
         self._new.clear()
 
         # After the install, hundreds of old images are due at once. The pods that start next need the new ones.

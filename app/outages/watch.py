@@ -120,7 +120,12 @@ class PullWatcher:
 
 def _may_lack_digest(request: ResolveRequest) -> bool:
     """Return False if the leases show that the pull has its digest, and only waits for a download, for example."""
-    return not request.leases or any(lease.may_lack_digest for lease in request.leases)
+    # If containerd is too busy for our polls, a lease that has not been read lately says nothing. Each pull of a crowd
+    # would get a check, and make containerd busier still. Case: `test_a_lease_that_was_not_read_causes_no_check`.
+    known_leases = (
+        lease for lease in request.leases if not lease.is_alive or lease.empty_at > request.at + CHECK_DELAY_S / 2
+    )
+    return not request.leases or any(lease.may_lack_digest for lease in known_leases)
 
 
 def _still_waits_for_digest(request: ResolveRequest) -> bool:

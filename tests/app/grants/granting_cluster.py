@@ -207,7 +207,7 @@ class GrantingNode:
         routes = Routes("/certs.d", {DEFAULT: route}, knows_headers=True, configured_logins=logins)
         self.grants = Grants(self.store, self.claims, self._admission, self.exchange_dir, lambda: routes)
         checker = RegistryChecker(_FakeTransfers(self, check_files), lambda: routes)
-        pulls = SimpleNamespace(was_first_to_download=self._first_downloads.__contains__)
+        pulls = SimpleNamespace(was_first_to_download=self._first_downloads.__contains__, unfinished_count=0)
         self.public_images = PublicImages(self.grants, checker, pulls, rng, self.cluster.wall_clock)
 
         images = SimpleNamespace(store=self.store, directory=self.filter, choose=self._choose_image)

@@ -269,3 +269,15 @@ def test_a_pull_whose_lease_is_left_behind_is_not_watched_for_ever(node: Watchin
 
     next_update_in_s = node.watcher.update()
     assert next_update_in_s > ABANDONED_TIMEOUT_S
+
+
+def test_a_lease_that_was_not_read_causes_no_check(node: WatchingNode) -> None:
+    """On a busy node, the polls are late, and the lease may have got its digest long ago."""
+    node.begin_pull_at_registry()
+
+    node.clock.now += UNTIL_CHECK_S
+    node.run_watcher(after_s=0)
+    assert not node.upstream.checked
+
+    node.run_watcher(after_s=1)  # a poll finds the lease empty
+    assert node.upstream.checked == [TAG]
