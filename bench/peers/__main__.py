@@ -17,7 +17,7 @@ from pathlib import Path
 from bench import peers
 from bench.idle_share import IdleMeter
 from bench.peers import dragonfly, plots, table
-from bench.peers.candidates import Cache, Candidate, NoMirror, Rykte, RykteWithImmutableTags, Spegel
+from bench.peers.candidates import Cache, Candidate, NoMirror, OtherRykte, Rykte, RykteWithImmutableTags, Spegel
 from bench.peers.cases import CASES
 from bench.peers.records import Results, describe_conditions, load_results, new_record, save_results
 from bench.peers.runner import measure_candidate
@@ -60,12 +60,19 @@ def _parse_options() -> argparse.Namespace:
         "--dragonfly", type=Path, metavar="PATH", help=f"a directory with Dragonfly's {_DRAGONFLY_FILES}"
     )
     parser.add_argument("--only-rykte", action="store_true", help="the other candidates keep their saved results")
+    parser.add_argument(
+        "--against", type=Path, metavar="PATH", help="run only no mirror, that checkout and this one; saves nothing"
+    )
+    parser.add_argument("--images", type=int, default=40, help="for the cases `many` and `many-login` (default: 40)")
+    parser.add_argument("--containerd", choices=RELEASES, default="containerd-2.4", help="default: containerd-2.4")
     parser.add_argument("--runs", type=int, default=3, help="how often each candidate runs each case (default: 3)")
     parser.add_argument("--scale", type=int, default=1, help="divide the sizes of the random layers by this number")
     parser.add_argument("--draw", action="store_true", help="only write the table and plot from the saved results")
     parser.add_argument("--no-save", dest="save", action="store_false", help="only print the results")
     options = parser.parse_args()
     _exit_if_options_are_wrong(parser, options)
+    if options.against:
+        options.save = False
     return options
 
 
@@ -81,17 +88,21 @@ def _exit_if_options_are_wrong(parser: argparse.ArgumentParser, options: argpars
                 parser.error(f"{options.dragonfly} has no file {name}; {fix}")
     if options.only_rykte and (options.spegel or options.dragonfly):
         parser.error("--only-rykte runs no other candidate; leave out --spegel and --dragonfly")
-    if min(options.runs, options.scale) < 1:
-        parser.error("--runs and --scale must be at least 1")
+    if options.only_rykte and (unsaved := set(options.cases or CASES) - load_results().keys()):
+        parser.error(f"the other candidates have no saved results for {min(unsaved)}; run it without --only-rykte")
+    if options.against and not (options.against / "app/cli.py").is_file():
+        parser.error(f"{options.against} is no checkout of Rykte: make one with `git worktree add`")
+    if min(options.runs, options.scale, options.images) < 1:
+        parser.error("--runs, --scale and --images must be at least 1")
 
 
 def _measure_cases(options: argparse.Namespace, directory: Path) -> None:
     """Measure the chosen cases, and save the results after each run."""
     candidates = _choose_candidates(options)
-    release = RELEASES["containerd-2.4"]
+    release = RELEASES[options.containerd]
     containerd_version = release.verified_version()
     case_names = [name for name in CASES if name in (options.cases or CASES)]
-    images = {name: _make_image(name, options.scale, directory) for name in case_names}
+    images = {name: _make_image(name, options, directory) for name in case_names}
 
     # Empty the saved runs that will be repeated. With --only-rykte, a record keeps the runs and the conditions of the
     # other candidates, and gets a second set of conditions for Rykte.
@@ -142,6 +153,9 @@ def _run_candidates(
 
 
 def _choose_candidates(options: argparse.Namespace) -> list[Candidate]:
+    if options.against:
+        return [NoMirror(), OtherRykte(options.against), Rykte()]
+
     ours: list[Candidate] = [Rykte(), RykteWithImmutableTags()]
     if options.only_rykte:
         return ours
@@ -154,12 +168,13 @@ def _choose_candidates(options: argparse.Namespace) -> list[Candidate]:
     return [*candidates, *ours]
 
 
-def _make_image(case_name: str, scale: int, directory: Path) -> CaseImage:
+def _make_image(case_name: str, options: argparse.Namespace, directory: Path) -> CaseImage:
     """Return the image of a case: random layers, or Rykte's own image, which is built in `directory`."""
     layers_mb = CASES[case_name].layers_mb
     if layers_mb:
-        image = Image.of(case_name, *(round(size_mb * 1e6 / scale) for size_mb in layers_mb))
-        return CaseImage(case_name, image, size=sum(layer.size for layer in image.layers))
+        image = Image.of(case_name, *(round(size_mb * 1e6 / options.scale) for size_mb in layers_mb))
+        count = options.images if CASES[case_name].has_many_images else 1
+        return CaseImage(case_name, image, size=sum(layer.size for layer in image.layers), count=count)
 
     # A case without layer sizes needs a real image. The archive of Rykte's own unpacks to an OCI layout.
     built = build_image(directory)

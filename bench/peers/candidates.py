@@ -212,6 +212,20 @@ class RykteWithImmutableTags(Rykte):
         return ""  # `Rykte` names it
 
 
+class OtherRykte(Rykte):
+    """Rykte from another checkout, such as the previous release. It runs with the libraries of this one."""
+
+    name = "Other Rykte"
+
+    def __init__(self, checkout: Path) -> None:
+        self._checkout = checkout.resolve()
+
+    def install(self, lab: Lab) -> None:
+        super().install(lab)
+        for node in self.nodes:
+            node.rykte.launcher = ("env", f"PYTHONPATH={self._checkout}")
+
+
 class Spegel(Candidate):
     """Spegel as its chart 0.7 or 0.8 runs it. Arguments that have their default are left out."""
 

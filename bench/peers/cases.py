@@ -16,6 +16,7 @@ from statistics import mean, median
 from bench.dataplane.measure import distinct_megabytes, process_tree
 from bench.peers.candidates import Candidate
 from bench.peers.front import SECURE_NAME
+from bench.peers.many_pulls import pull_many, pull_many_with_login
 from bench.peers.trial import GOSSIP_DELAY_S, REGISTRY_LINK_MBIT, TAG, Result, Trial
 from lab.nodes.containerd import Containerd
 from lab.nodes.cri import Call
@@ -187,6 +188,8 @@ class Case:
     needs_tls_and_login: bool = False
     #: Whether the result depends on who resolves the tag: the registry or the cluster.
     is_about_tags: bool = False
+    #: Whether a node pulls `--images` such images at once.
+    has_many_images: bool = False
 
     def suits(self, candidate: Candidate) -> bool:
         if candidate.is_only_for_tag_cases and not self.is_about_tags:
@@ -231,6 +234,21 @@ CASES = {
         layers_mb=(0.2, 0.2, 0.2, 0.2, 0.2, 2),
         needs_tls_and_login=True,
         is_about_tags=True,
+    ),
+    "many": Case(
+        "One node pulls many images at once",
+        pull_many,
+        figures=("new_s", "held_s", "cpu_s"),
+        layers_mb=[1.2],
+        has_many_images=True,
+    ),
+    "many-login": Case(
+        "The same with TLS and a login",
+        pull_many_with_login,
+        figures=("new_s", "held_s", "cpu_s"),
+        layers_mb=[1.2],
+        needs_tls_and_login=True,
+        has_many_images=True,
     ),
     "moved-tag": Case(
         "A tag has moved, and another node has the old image",

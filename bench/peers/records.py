@@ -47,7 +47,8 @@ def _describe_image(image: CaseImage) -> str:
     if not isinstance(image.source, Image):
         return f"a real image of {size}"
     layer_count = len(image.source.layers)
-    return f"one layer of {size}" if layer_count == 1 else f"{size} in {layer_count} layers"
+    layers = f"one layer of {size}" if layer_count == 1 else f"{size} in {layer_count} layers"
+    return layers if image.count == 1 else f"{image.count} images, each with {layers}"
 
 
 def save_results(results: Results) -> None:

@@ -25,6 +25,8 @@ _FIGURE_TITLES = {
     "seconds": "seconds",
     "first_s": "seconds of the first node",
     "further_s": "seconds of a further node",
+    "new_s": "seconds for new images",
+    "held_s": "seconds if another node has them, and the registry is slow",
     "copies": "copies from the registry",
     "cpu_s": "CPU seconds of the mirrors",
     "memory_mb": "MB of memory on each node",

@@ -43,6 +43,8 @@ class CaseImage:
     source: Image | Path
     #: The bytes of all layers.
     size: int
+    #: How many such images a node pulls at once, in the cases that have many.
+    count: int = 1
 
 
 class Trial:
@@ -79,7 +81,7 @@ class Trial:
         `fault` is called when the registry has sent half a copy. It returns a host whose pull does not count.
         """
         sent_before = self.upstream.namespace.sent_bytes()
-        cpu_before_s = self._candidate_cpu_s()
+        cpu_before_s = self.candidate_cpu_s()
         pulls = {node: node.start_pull(self.reference, timeout_s) for node in nodes}
 
         lost_host = None
@@ -98,7 +100,7 @@ class Trial:
 
         result: Result = {"seconds": max(outcome.seconds for outcome in outcomes)}
         if self.candidate.processes and not fault:
-            result["cpu_s"] = self._candidate_cpu_s() - cpu_before_s
+            result["cpu_s"] = self.candidate_cpu_s() - cpu_before_s
         result["copies"] = (self._wait_for_final_registry_bytes() - sent_before) / self.image.size
         return result
 
@@ -110,7 +112,7 @@ class Trial:
                 return True
         return False
 
-    def _candidate_cpu_s(self) -> float:
+    def candidate_cpu_s(self) -> float:
         processes = [process for host in self.candidate.processes for process in self.candidate.processes_on(host)]
         return sum(cpu_seconds(process.pid) for process in processes if process.is_running())
 
