@@ -26,6 +26,8 @@ from tests.app.names.resolving_node import Pod
 
 #: More pulls than a request waits for.
 CROWD = 10
+#: Simulated time that is enough for a round, and for the pause before it.
+ROUNDS_S = 1
 
 
 class CountingStore(FakeStore):
@@ -93,7 +95,7 @@ class CrowdedNode:
         return self.store.calls["read"] - readings_before
 
     def finish_rounds(self) -> None:
-        gevent.sleep(1)
+        gevent.sleep(ROUNDS_S)
 
     def store_image(self, number: int) -> None:
         image = image_of(number)
