@@ -97,18 +97,11 @@ class PodObserver:
         if failed:
             return _most_detailed(failed)
 
-        # The event of a failed sandbox stays after a later attempt has worked. But a pull proves a sandbox.
-        pull_events = [event for event in pod_events if event["reason"] == "Pulling"]
-        obstacle = _find_obstacle(pod)
-        if not obstacle and not pull_events:
-            obstacle = _find_sandbox_error(pod, pod_events)
+        obstacle = _find_obstacle(pod) or _find_sandbox_error(pod, pod_events)
         if obstacle:
             return PullStatus(Stage.BLOCKED, obstacle)
 
-        # A container's status does not show that its pull has begun, so we need an error or an event as proof.
-        is_retrying = any(status.is_retrying for status in unfinished)
-        has_pull_event = any(_is_about_own_container(event) for event in pull_events)
-        if unfinished and (is_retrying or has_pull_event):
+        if unfinished and _has_begun_to_pull(unfinished, pod_events):
             return _most_detailed(unfinished)
         return PullStatus(Stage.WAITING, "its pod has not come to the pull yet")
 
@@ -139,6 +132,16 @@ class PodObserver:
 def _own_containers(pod: Pod) -> list[Container]:
     """Return the statuses of the pod's containers, without those that a webhook has added."""
     return [container for container in pod.containers if OWN_CONTAINER_NAME.fullmatch(container.name)]
+
+
+def _has_begun_to_pull(unfinished: Sequence[PullStatus], pod_events: Sequence[Spec]) -> bool:
+    """Return whether an error or an event proves that a pull has begun. A container's status does not show it."""
+    is_retrying = any(status.is_retrying for status in unfinished)
+    return is_retrying or any(map(_is_about_own_container, _pull_events(pod_events)))
+
+
+def _pull_events(pod_events: Sequence[Spec]) -> list[Spec]:
+    return [event for event in pod_events if event["reason"] == "Pulling"]
 
 
 def _is_about_own_container(event: Spec) -> bool:
@@ -189,7 +192,9 @@ def _find_failing_init_container(pod: Pod) -> str:
 def _find_sandbox_error(pod: Pod, pod_events: Sequence[Spec]) -> str:
     """Return why the pod has no sandbox, for example because its node has no free address, or "" if we don't know."""
     errors = [event["message"] for event in pod_events if event["reason"] == "FailedCreatePodSandBox"]
-    if not errors or pod.status.pod_ip:
+
+    # The event of a failed sandbox stays after a later attempt has worked. But an address or a pull proves a sandbox.
+    if not errors or pod.status.pod_ip or _pull_events(pod_events):
         return ""
 
     # The message is a chain such as "failed to set up …: failed to allocate: no IP addresses". Its end has the cause.
