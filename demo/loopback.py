@@ -4,24 +4,30 @@ Each node is a real `rykte serve` process with an OCI image layout as its store.
 byte that the client gets comes from a peer. The nodes need credentials, as in a cluster: they share a key, and the
 client sends the token that containerd would send. With `--once` the program ends after the first pull, with exit code 0
 only if every digest was right. Otherwise it pulls slowly until Ctrl-C, and in each round kills a *holder*: a node that
-has the image, and is sending it.
+has the image, and is sending it. A mirror that the visitor stops comes back too (keeper.py).
 """
 
 import argparse
 import itertools
 import random
+import re
+import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from threading import Event
 
 import requests
 
+from app.admin.documents import cut_digests
 from app.commands.keygen import new_key
+from demo.keeper import DOWN_S, Keeper
 from demo.narration import PAUSE_S, clean_up_on_sigterm, say
 from lab.images import TestImage, build_image, write_layout
 from lab.loopback.client import PullFailed, pull
@@ -119,13 +125,54 @@ def suggest_commands(nodes: list[LoopbackNode]) -> None:
     say("try", f".venv/bin/rykte explain {HELLO_IMAGE} --api {api}")
     say("try", f"curl -s {api}/metrics | grep ^rykte_peer_bytes")
     say("try", f".venv/bin/rykte explain {HELLO_IMAGE} --measure --api {api} --key-file {nodes[2].key_file}")
+    processes = ", ".join(f"{node.name} is process {node.processes()[0]}" for node in nodes)
+    say("try", f"stop or kill a mirror, which comes back by itself: {processes}")
+
+
+@dataclass(frozen=True)
+class KeptNode:
+    """A node as the `Keeper` sees it."""
+
+    node: LoopbackNode
+    cluster: Sequence[LoopbackNode]
+
+    @property
+    def name(self) -> str:
+        return self.node.name
+
+    @property
+    def process(self) -> "subprocess.Popen[bytes]":
+        assert self.node.process is not None
+        return self.node.process
+
+    def start(self) -> None:
+        """Join through a node that is ready, or else through one that is starting. The seed of old may be down."""
+        running = [other for other in self.cluster if other.process and other.process.poll() is None]
+        self.node.start(seed=max(running, key=is_ready, default=None))
+
+    def is_ready(self) -> bool:
+        return is_ready(self.node)
+
+
+def is_ready(node: LoopbackNode) -> bool:
+    with suppress(NodeFailed):
+        return node.is_ready()
+    return False
+
+
+def describe_failure(error: Exception) -> str:
+    """Return the error in one short line, without the details of Python's HTTP client."""
+    if isinstance(error, requests.RequestException):
+        return "its mirror does not respond"
+    return re.split(r"\n|: [({]", cut_digests(str(error)))[0]
 
 
 class SlowPulls:
-    """Rounds of pulls that are slow enough to watch. The web UI is that of the second node, which never dies."""
+    """Rounds of pulls that are slow enough to watch. The web UI is that of the second node, which we never kill."""
 
-    def __init__(self, nodes: list[LoopbackNode]) -> None:
+    def __init__(self, nodes: list[LoopbackNode], keeper: Keeper) -> None:
         self._nodes = nodes
+        self._keeper = keeper
         self._should_stop = Event()
 
     def run_forever(self) -> None:
@@ -133,13 +180,15 @@ class SlowPulls:
         with ThreadPoolExecutor() as threads:
             try:
                 for version in itertools.count():
+                    self._keeper.wait_until_all_up()
                     web, database = self._release_images(version)
                     say("pull", f"node-2 and node-3 pull {web}, which only node-1 has")
-                    pulls = [threads.submit(self._pull_slowly, web, node) for node in self._nodes[1:]]
+                    pulls = [threads.submit(self._try_pull, web, node) for node in self._nodes[1:]]
                     for running_pull in pulls:
                         running_pull.result()
                     time.sleep(PAUSE_S)
 
+                    self._keeper.wait_until_all_up()
                     self._pull_and_kill_holder(database, threads)
                     time.sleep(PAUSE_S)
             finally:
@@ -162,34 +211,37 @@ class SlowPulls:
         return web, database
 
     def _pull_and_kill_holder(self, image_name: str, threads: ThreadPoolExecutor) -> None:
-        """Kill the node that is sending a layer, and start it again after the pull."""
+        """Kill the node that is sending a layer. The keeper starts it again."""
         puller = self._nodes[1]
         say("pull", f"node-2 pulls {image_name}, which node-1 and node-3 have")
         time_to_kill: Future[None] = Future()
-        running_pull = threads.submit(self._pull_slowly, image_name, puller, time_to_kill)
+        running_pull = threads.submit(self._try_pull, image_name, puller, time_to_kill)
 
-        wait([time_to_kill, running_pull], return_when=FIRST_COMPLETED)
-        if running_pull.done():
-            running_pull.result()  # raises the error that has ended the pull so early
-            return
+        wait([time_to_kill, running_pull], return_when=FIRST_COMPLETED)  # type: ignore[misc]
+        holder = None if running_pull.done() else self._sender_of_largest_layer(puller)
+        has_killed = holder is not None and self._keeper.kill_if_all_up(holder)
+        if running_pull.result() and has_killed:
+            say("pull", "the pull has gone on without it, and every digest is right")
 
-        holder = self._sender_of_largest_layer(puller)
-        holder.kill()
-        say("kill", f"{holder.name} dies in the middle of a layer")
-        running_pull.result()
-        say("pull", "the other holder has sent the rest, and every digest is right")
+    def _sender_of_largest_layer(self, puller: LoopbackNode) -> str | None:
+        """Return the name of the node, or None if the visitor has stopped a mirror, so that nobody sends it."""
+        try:
+            running_pulls = requests.get(f"{puller.metrics}/api/v1/pulls", timeout=30).json().get("running", [])
+        except requests.RequestException:
+            return None
+        parts = [part for running_pull in running_pulls for part in running_pull["parts"] if part["peers"]]
+        return max(parts, key=lambda part: part["size"])["peers"][-1] if parts else None
 
-        time.sleep(PAUSE_S)
-        holder.start(seed=puller)
-        wait_for(f"{holder.name} is ready", holder.is_ready)
-        say("start", f"{holder.name} is back")
-
-    def _sender_of_largest_layer(self, puller: LoopbackNode) -> LoopbackNode:
-        running_pulls = requests.get(f"{puller.metrics}/api/v1/pulls", timeout=30).json()["running"]
-        parts = [part for running_pull in running_pulls for part in running_pull["parts"]]
-        largest_layer = max(parts, key=lambda part: part["size"])
-        current_peer = largest_layer["peers"][-1]
-        return next(node for node in self._nodes if node.name == current_peer)
+    def _try_pull(self, image_name: str, node: LoopbackNode, time_to_kill: Future[None] | None = None) -> bool:
+        """Return whether the pull has worked. It can't if the visitor stops its mirror, or the only holder."""
+        try:
+            self._pull_slowly(image_name, node, time_to_kill)
+        except (NodeFailed, PullFailed, requests.RequestException) as error:
+            if not self._should_stop.is_set():
+                say("pull", f"{node.name} did not get {image_name}: {describe_failure(error)}")
+                say("pull", "in a cluster, containerd would now ask the registry")
+            return False
+        return True
 
     def _pull_slowly(self, image_name: str, node: LoopbackNode, time_to_kill: Future[None] | None = None) -> None:
         """Pull through this node. Complete `time_to_kill` when `KILL_AT_BYTES` of a layer have arrived."""
@@ -210,7 +262,14 @@ def main(arguments: list[str]) -> int:
     """Run the demonstration and return the exit code."""
     parser = argparse.ArgumentParser(prog="make run", description=__doc__.partition("\n")[0])
     parser.add_argument("--once", action="store_true", help="end after the first pull")
-    once = parser.parse_args(arguments).once
+    parser.add_argument(
+        "--down",
+        type=float,
+        default=DOWN_S,
+        metavar="SECONDS",
+        help=f"how long a mirror stays down; default: {DOWN_S:g}",
+    )
+    options = parser.parse_args(arguments)
     clean_up_on_sigterm()
 
     with tempfile.TemporaryDirectory(prefix="rykte-demo-") as directory:
@@ -218,11 +277,13 @@ def main(arguments: list[str]) -> int:
         try:
             start_cluster(nodes)
             pull_hello_image(nodes)
-            if not once:
+            if not options.once:
                 suggest_commands(nodes)
                 say("web UI", f"{nodes[1].metrics}/ until Ctrl-C")
-                SlowPulls(nodes).run_forever()
-        except (NodeFailed, PullFailed) as error:
+                keeper = Keeper([KeptNode(node, nodes) for node in nodes], options.down)
+                with keeper.watching():
+                    SlowPulls(nodes, keeper).run_forever()
+        except (NodeFailed, PullFailed, requests.RequestException) as error:
             say("FAILED", str(error))
             return 1
         except KeyboardInterrupt:

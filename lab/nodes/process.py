@@ -37,11 +37,15 @@ class Process:
         self._popen: subprocess.Popen[bytes] | None = None
 
     @property
-    def pid(self) -> int:
-        """The process id. Raises `RuntimeError` before `start`, and after `stop` or `kill`."""
+    def popen(self) -> "subprocess.Popen[bytes]":
+        """The latest start. Raises `RuntimeError` before `start`, and after `stop` or `kill`."""
         if self._popen is None:
             raise RuntimeError(f"{self.command[0]} is not started")
-        return self._popen.pid
+        return self._popen
+
+    @property
+    def pid(self) -> int:
+        return self.popen.pid
 
     def is_running(self) -> bool:
         return self._popen is not None and self._popen.poll() is None
