@@ -36,7 +36,7 @@ _MAX_NAMES_IN_CELL = 3
 @click.argument("name", required=False)
 @cluster_option
 @click.option(
-    "--last-copies", is_flag=True, help="Show only images that at most one node has completely. Implies --cluster."
+    "--last-copies", is_flag=True, help="Show only names that at most one node serves completely. Implies --cluster."
 )
 @json_option
 @api_options()
@@ -44,6 +44,7 @@ def images(api: ApiClient, as_json: bool, cluster: bool, last_copies: bool, name
     """List the images of the node. With --cluster, list those of all nodes, and count the complete copies.
 
     NAME selects images: by a name such as `redis:7`, by a part of a name, or by six or more digits of a digest.
+    A node counts only for its own tags and repositories, so the names of one image can have different COPIES.
     PINNED says where a pin keeps the kubelet from deleting the image.
     """
     cluster = cluster or last_copies or api.targets_whole_cluster
@@ -127,22 +128,25 @@ def _cluster_table(listed_images: Sequence[ImageInfo]) -> Table:
 
 
 def _row_names(image: ImageInfo) -> list[str]:
-    """Return a name for each row of the image. Each tag gets a row, so that `grep` finds them all."""
-    tagged_names = [name for name in image.names if "@" not in name]
-    if tagged_names:
-        return tagged_names
-
-    # An image without a tag is listed by its names with a digest. One without any name still needs a row.
-    return image.names or [""]
+    """Return a name for each row of the image. Each tag and repository gets a row, so that `grep` finds them all."""
+    tagged_repositories = {name.rpartition(":")[0] for name in image.names if "@" not in name}
+    names = [name for name in image.names if name.partition("@")[0] not in tagged_repositories]
+    return names or [""]
 
 
 def _image_cells(image: ImageInfo, name: str) -> list[Cell]:
     return [short_name(name), short_digest(image.digest), ",".join(image.platforms), format_size(image.size)]
 
 
+def _copies_count_cell(image: ImageInfo) -> Cell:
+    if image.excluded and not image.copies:
+        return "excluded"
+    return Styled("lost" if image.lost else f"{image.copies:,}", _STYLES_BY_COPIES.get(image.copies, ""))
+
+
 def _copies_cells(image: ImageInfo) -> list[Cell]:
     return [
-        Styled("lost" if image.lost else f"{image.copies:,}", _STYLES_BY_COPIES.get(image.copies, "")),
+        _copies_count_cell(image),
         f"{image.incomplete:,}" if image.incomplete else None,
         first_names(image.zones, limit=_MAX_NAMES_IN_CELL),
         first_names(image.nodes, limit=_MAX_NAMES_IN_CELL, total=image.copies),

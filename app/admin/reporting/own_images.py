@@ -1,14 +1,15 @@
 """Lists the images of this node for a report, and says of each whether the node has all its parts.
 
 That containerd lists an image does not mean that the node can serve it: containerd may have discarded layers after
-unpacking. So we read the image's manifest for this node's platform, and look for each of its parts in the store.
+unpacking. So we read the image's manifest for this node's platform, and look for each of its parts in the store. We
+do that for each repository of the image, by the question that the mirror asks before it serves a blob.
 
 A *pin* is a label on one name, but it protects more. containerd's CRI identifies an image by its config, and tells the
 kubelet that it is pinned if any name with that config has the label (`internal/cri/store/image/image.go`).
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Annotated, NamedTuple
 
@@ -40,8 +41,8 @@ _ATTESTATION_PLATFORM = "unknown/unknown"
 type _Platform = Annotated[str, msgspec.Meta(max_length=_MAX_PLATFORM_CHARACTERS)]
 
 
-class HeldImage(Document, frozen=True):
-    """An image in the node's store, which may lack some parts."""
+class HeldImage(Document, frozen=True, omit_defaults=True):
+    """An image in the node's store, which may lack some parts. Defaults are not sent, since the list is long."""
 
     names: list[str]
     #: What the names point to: an index or a manifest.
@@ -50,6 +51,7 @@ class HeldImage(Document, frozen=True):
     manifest: str
     #: The bytes of the config and the layers.
     size: Count
+    #: Whether the node has each part in at least one of the image's repositories.
     is_complete: bool
     #: When containerd stored the manifest, or None if that is unknown.
     stored_at: Amount | None = None
@@ -59,6 +61,10 @@ class HeldImage(Document, frozen=True):
     is_pinned: bool = False
     #: The platforms for which the node has it. Empty in the usual case, in which that is the node's own.
     platforms: Annotated[tuple[_Platform, ...], msgspec.Meta(max_length=_MAX_PLATFORMS)] = ()
+    #: Those of the `names` in whose repository the node lacks a part, although the image `is_complete`.
+    incomplete_names: tuple[str, ...] = ()
+    #: Those of the `names` that the options keep from the peers. So only the node's own API sees any.
+    excluded_names: tuple[str, ...] = ()
 
 
 class ImagesReport(Document, frozen=True):
@@ -116,7 +122,8 @@ class OwnImages:
         return target if manifest is None else manifest.parts[0].digest
 
     def _describe_image(self, digest: Digest, keys: Sequence[Key], *, is_pinned: bool) -> HeldImage:
-        names = _names_to_show(keys)
+        key_by_name = {key.image_name: key for key in _without_repeated_digests(keys)}
+        names = sorted(key_by_name)
         manifest = self._load_manifest(digest) or self._load_fallback_manifest(digest, keys)
         platforms = self._foreign_platforms(digest, manifest)
         if manifest is None:
@@ -127,17 +134,21 @@ class OwnImages:
         contents = self._store.contents
         stored_manifest = contents.get(manifest.digest)
         part_sizes = {part.digest: part.size for part in manifest.parts}  # a layer that is listed twice counts once
-        missing = tuple(str(part) for part in part_sizes if not self._has_part(part, keys))
+        missing_by_name = {name: self._missing_parts(key_by_name[name], part_sizes) for name in names}
+        missing = tuple(str(part) for part in part_sizes if all(part in each for each in missing_by_name.values()))
+        is_complete = stored_manifest is not None and not missing
         return HeldImage(
             names=names,
             digest=str(digest),
             manifest=str(manifest.digest),
             size=min(sum(part_sizes.values()), MAX_NUMBER),
-            is_complete=stored_manifest is not None and not missing,
+            is_complete=is_complete,
             stored_at=None if stored_manifest is None else stored_manifest.committed_at,
             missing=missing if any(map(self._node.may_name_parts, keys)) else (),
             is_pinned=is_pinned,
             platforms=platforms,
+            incomplete_names=tuple(name for name in names if is_complete and missing_by_name[name]),
+            excluded_names=tuple(name for name in names if not self._node.may_name(key_by_name[name], to_peer=True)),
         )
 
     def _foreign_platforms(self, image: Digest, manifest: _PlatformManifest | None) -> tuple[str, ...]:
@@ -169,10 +180,10 @@ class OwnImages:
         present = {platform for digest, platform in listed.items() if digest in self._store.contents}
         return present or set(listed.values())
 
-    def _has_part(self, part: Digest, image_names: Sequence[Key]) -> bool:
-        """Return whether the node has the part in a repository of the image. In any other, peers can't get it."""
+    def _missing_parts(self, name: Key, parts: Iterable[Digest]) -> set[Digest]:
+        """Return the parts that the node lacks in the name's repository. A pull of the name gets them from no other."""
         inventory = self._store.inventory
-        return any(inventory.has_in_repository(Key(name.registry, name.repository, part)) for name in image_names)
+        return {part for part in parts if not inventory.has_in_repository(Key(name.registry, name.repository, part))}
 
     def _load_manifest(self, image: Digest) -> _PlatformManifest | None:
         """Return the image's first manifest for this node's platform, or None if we can't read one."""
@@ -194,11 +205,13 @@ class OwnImages:
         return None
 
 
-def _names_to_show(keys: Sequence[Key]) -> list[str]:
-    # containerd stores each tagged image under its digest too. That name would only repeat the digest.
-    tags = [key for key in keys if isinstance(key.reference, Tag)]
-    return sorted({key.image_name for key in tags or keys})
+def _without_repeated_digests(keys: Sequence[Key]) -> list[Key]:
+    """Leave out `repository@digest` if that repository has a tag. containerd stores a tagged image under both."""
+    tagged_repositories = {key.repository_name for key in keys if isinstance(key.reference, Tag)}
+    return [key for key in keys if isinstance(key.reference, Tag) or key.repository_name not in tagged_repositories]
 
 
 def _shorten(image: HeldImage) -> HeldImage:
-    return replace(image, names=sorted(image.names, key=len)[:_MIN_NAMES], missing=())
+    names = sorted(image.names, key=len)[:_MIN_NAMES]
+    incomplete_names = tuple(name for name in names if name in image.incomplete_names)
+    return replace(image, names=names, missing=(), incomplete_names=incomplete_names)

@@ -9,6 +9,8 @@ reports, and `held_image` makes up a complete image for such a report. The tests
 `fleet.store`.
 """
 
+from typing import Any
+
 import pytest
 from msgspec.structs import replace
 
@@ -28,13 +30,13 @@ def fleet(fleet_of: FleetOf) -> FakeFleet:
     fleet = fleet_of(3)
     web = held_image(WEB)
     database = held_image("quay.io/db:2")
-    fleet.mirrors[0].images = [web, replace(database, is_complete=False)]
-    fleet.mirrors[1].images = [replace(web, names=[WEB_LATEST]), database]
+    fleet.mirrors[0].images = [replace(web, names=[WEB, WEB_LATEST]), replace(database, is_complete=False)]
+    fleet.mirrors[1].images = [replace(web, names=[WEB, WEB_LATEST]), database]
     fleet.mirrors[2].images = [replace(web, manifest="of another platform")]
     return fleet
 
 
-def test_copies_are_grouped_by_their_manifest_and_not_by_name(fleet: FakeFleet) -> None:
+def test_copies_of_a_name_are_grouped_by_their_manifest(fleet: FakeFleet) -> None:
     images = get_json(fleet, "images", scope="cluster")["images"]
 
     shown_fields = ("names", "copies", "incomplete", "zones")
@@ -43,6 +45,69 @@ def test_copies_are_grouped_by_their_manifest_and_not_by_name(fleet: FakeFleet) 
         {"names": [WEB, WEB_LATEST], "copies": 2, "incomplete": 0, "zones": ["zone-a", "zone-b"]},
         {"names": ["quay.io/db:2"], "copies": 1, "incomplete": 1, "zones": ["zone-b"]},
     ]
+
+
+WEB_BY_DIGEST = f"docker.io/library/web@{held_image(WEB).digest}"
+PROMOTED = "docker.io/prod/web:1"
+PIN = "pinned.invalid/web:1"
+
+
+@pytest.mark.parametrize(
+    ("fields_by_node", "nodes_by_name"),
+    [
+        pytest.param([{"names": [WEB]}, {"names": [WEB_LATEST]}], {WEB: [0], WEB_LATEST: [1]}, id="two tags"),
+        pytest.param([{"names": [WEB]}, {"names": [PROMOTED]}], {WEB: [0], PROMOTED: [1]}, id="two repositories"),
+        pytest.param(
+            [{"names": [WEB]}, {"names": ["quay.io/library/web:1"]}],
+            {WEB: [0], "quay.io/library/web:1": [1]},
+            id="two registries",
+        ),
+        pytest.param(
+            [{"names": [WEB]}, {"names": [WEB, WEB_LATEST]}], {WEB: [0, 1], WEB_LATEST: [1]}, id="one node has both"
+        ),
+        pytest.param(
+            [{"names": [WEB]}, {"names": [WEB_BY_DIGEST]}, {"names": [PROMOTED]}],
+            {WEB: [0], WEB_BY_DIGEST: [0, 1], PROMOTED: [2]},
+            id="a digest needs the repository, but no tag",
+        ),
+        pytest.param(
+            [{"names": [WEB, PROMOTED], "incomplete_names": (PROMOTED,)}, {"names": [WEB, PROMOTED]}],
+            {WEB: [0, 1], PROMOTED: [1]},
+            id="a node lacks a layer in one repository",
+        ),
+        pytest.param(
+            [{"names": [WEB], "excluded_names": (WEB,)}, {"names": [WEB]}], {WEB: [1]}, id="the asked node excludes it"
+        ),
+        pytest.param([{"names": [WEB, PIN]}, {"names": [WEB]}], {WEB: [0, 1]}, id="a pin's name is for no pod"),
+        pytest.param([{"names": [PIN]}, {"names": [WEB]}], {WEB: [1], PIN: [0]}, id="a pin's name alone is no copy"),
+    ],
+)
+def test_a_copy_is_a_node_that_serves_that_very_name(
+    fleet_of: FleetOf, fields_by_node: list[dict[str, Any]], nodes_by_name: dict[str, list[int]]
+) -> None:
+    """All nodes have the same digest."""
+    fleet = fleet_of(len(fields_by_node))
+    for mirror, fields in zip(fleet.mirrors, fields_by_node, strict=True):
+        mirror.images = [replace(held_image(WEB), **fields)]
+
+    images = get_json(fleet, "images", scope="cluster")["images"]
+    last_copies = get_json(fleet, "images", scope="cluster", last_copies="true")["images"]
+
+    listed = {name: (image["copies"], image["nodes"]) for image in images for name in image["names"]}
+    assert listed == {name: (len(nodes), [f"node-{node}" for node in nodes]) for name, nodes in nodes_by_name.items()}
+    on_one_node = {name for name, nodes in nodes_by_name.items() if len(nodes) == 1}
+    assert {name for image in last_copies for name in image["names"]} == on_one_node
+
+
+def test_an_excluded_image_is_listed_but_is_no_last_copy(fleet_of: FleetOf) -> None:
+    """The peers don't report theirs, and no pull depends on this node."""
+    fleet = fleet_of(2)
+    fleet.mirrors[0].images = [replace(held_image(WEB), excluded_names=(WEB,))]
+
+    response = get_json(fleet, "images", scope="cluster")
+
+    assert [(image["copies"], image["excluded"]) for image in response["images"]] == [(0, 1)]
+    assert get_json(fleet, "images", scope="cluster", last_copies="true")["images"] == []
 
 
 def test_a_name_of_two_images_is_ambiguous_even_if_only_one_of_them_is_listed(fleet: FakeFleet) -> None:

@@ -1,7 +1,9 @@
-"""Tests for the pins, the platforms and the cost of a node's list of its images. `test_reports.py` covers the rest.
+"""Tests for the names, pins, platforms and cost of a node's list of its images. `test_reports.py` covers the rest.
 
 If one name of an image has a pin, the kubelet deletes no image that has the same config.
 """
+
+from dataclasses import replace
 
 import pytest
 
@@ -56,6 +58,44 @@ def test_an_image_names_its_platform_unless_that_is_the_nodes(image: TestImage, 
     (held,) = OwnImages(node.status).report(for_peer=True).images
 
     assert held.platforms == platforms
+
+
+def test_a_digest_is_named_only_in_a_repository_without_a_tag() -> None:
+    node = ReportingNode()
+    promoted = f"reg.test/prod@{IMAGE.digest}"
+    for name in NAME, f"reg.test/web@{IMAGE.digest}", promoted:
+        node.store.put_image(name, IMAGE)
+
+    (held,) = OwnImages(node.status).report(for_peer=True).images
+
+    assert held.names == [promoted, NAME]
+
+
+def test_a_name_is_incomplete_if_its_layer_has_come_only_with_another_repository() -> None:
+    node = ReportingNode()
+    node.store.put_image(NAME, IMAGE)
+    (layer,) = IMAGE.layers
+    # A name counts only for the blobs that were there when it was stored.
+    node.store.inventory.put_blob(layer.digest, replace(node.store.contents[layer.digest], committed_at=20))
+    node.store.inventory.put_image(Image("reg.test/early:1", IMAGE.target, updated_at=10))
+    node.store.inventory.put_image(Image(NAME, IMAGE.target, updated_at=30))
+
+    (held,) = OwnImages(node.status).report(for_peer=True).images
+
+    assert held.is_complete
+    assert held.incomplete_names == ("reg.test/early:1",)
+
+
+def test_only_the_nodes_own_list_has_an_excluded_name() -> None:
+    node = ReportingNode(mirrored_registry="reg.test")
+    for name in NAME, "other.test/web:1":
+        node.store.put_image(name, IMAGE)
+
+    (own,) = OwnImages(node.status).report(for_peer=False).images
+    (for_peer,) = OwnImages(node.status).report(for_peer=True).images
+
+    assert own.excluded_names == ("other.test/web:1",)
+    assert (for_peer.names, for_peer.excluded_names) == ([NAME], ())
 
 
 def _calls_for_report(image_count: int) -> int:
