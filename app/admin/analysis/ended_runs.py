@@ -6,8 +6,10 @@ that its sums are incomplete, or the registry would seem to have sent less than 
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
+from math import inf
+from typing import NamedTuple
 
 from app.admin.documents import NodeState
 from app.admin.reporting.collector import ReportEntry
@@ -72,10 +74,22 @@ def ended_runs(entries: Sequence[ReportEntry[StateReport]], last_seen: Iterable[
     return list(latest_by_member.values())
 
 
+class RecordGap(NamedTuple):
+    """A time in which containerd may have pulled on a node, while no mirror that we hear from counted the bytes."""
+
+    node: str
+    began_at: float
+    ended_at: float
+
+
 def incomplete_nodes(entries: Sequence[ReportEntry[StateReport]], ended: Iterable[Totals]) -> set[str]:
-    """Return the nodes on which containerd has pulled, or may be pulling, while no mirror counted the bytes."""
+    """Return the nodes whose records have a gap at any time."""
+    return {gap.node for gap in record_gaps(entries, ended)}
+
+
+def record_gaps(entries: Sequence[ReportEntry[StateReport]], ended: Iterable[Totals]) -> Iterator[RecordGap]:
     report_by_node = {entry.node: entry.report for entry in entries}
-    incomplete = {node for node, report in report_by_node.items() if report is None}
+    yield from (RecordGap(node, -inf, inf) for node, report in report_by_node.items() if report is None)
 
     runs_by_node: defaultdict[str, list[Totals]] = defaultdict(list)
     for run in sorted(ended, key=lambda each: each.started_at):
@@ -90,6 +104,9 @@ def incomplete_nodes(entries: Sequence[ReportEntry[StateReport]], ended: Iterabl
             # A restarted mirror may find a pull that came after its predecessor last saved its history.
             has_missed_pull = successor is not None and successor.previous_pull_at > run.saved_at
 
-            if run.was_pulling or has_no_mirror or has_missed_pull:
-                incomplete.add(node)
-    return incomplete
+            # A history does not say when the pull began that was still running.
+            ended_at = inf if successor is None else successor.started_at
+            if run.was_pulling:
+                yield RecordGap(node, run.started_at, ended_at)
+            elif has_no_mirror or has_missed_pull:
+                yield RecordGap(node, run.saved_at, ended_at)

@@ -20,6 +20,7 @@ from app.admin.reporting.pull_history import PullHistories
 from app.admin.reporting.status import NodeStatus
 from app.hosts.routes import Routes
 from app.oci.key import parse_image_name
+from app.pulls.eviction import MAX_FINISHED_PULLS
 from app.pulls.record import Pull
 from app.pulls.table import Pulls
 
@@ -63,6 +64,10 @@ class OwnPulls:
     def finished(self, limit: int, *, for_peer: bool) -> list[PullInfo]:
         """Return the latest finished pulls, the latest first. Those of earlier mirrors come after our own."""
         return list(islice(self._all_finished(for_peer=for_peer), limit))
+
+    def remembers_all(self) -> bool:
+        """Return whether no finished pull of this mirror has been pushed out yet."""
+        return len(self._pulls.finished) < MAX_FINISHED_PULLS
 
     def worth_saving(self) -> list[PullInfo]:
         """Return the pulls for the pull history, which peers keep. The latest is the first."""

@@ -33,6 +33,7 @@ from app.hosts.routes import Routes
 from app.oci.key import DOCTOR_REGISTRY
 from app.oci.platform import own_platform
 from app.pulls.table import Pulls
+from gossip.membership import Member
 
 #: How often a new node lists its pods. One listing is not enough: a container shows its image only after the pull.
 _ARRIVAL_INTERVAL_S = 10
@@ -74,6 +75,12 @@ class StateReport(Document, frozen=True):
     #: Nodes that agree in these two get the same images in an outage. Older mirrors send neither.
     pool: str | None = None
     platform: str | None = None
+    #: The report is known to leave out no pull of this run for lack of room.
+    has_all_pulls: bool = False
+
+    @property
+    def pulls(self) -> list[PullInfo]:
+        return [*self.running, *self.finished]
 
 
 class Reports:
@@ -136,9 +143,16 @@ class Reports:
             self._update_pull_history()
             self._histories.hand_over()
 
+    def record_join(self, member: Member) -> None:
+        """Give a restarted mirror its history at once. Until then, nobody reports its earlier pulls."""
+        if self._histories.has_history_of(member):
+            self._saving.wake()
+
     def state_report(self, max_finished: int, for_peer: bool) -> StateReport:
         """Return the node's state, with its running pulls and up to `max_finished` finished ones."""
-        pulls = [*self._pulls.running(for_peer=for_peer), *self._pulls.finished(max_finished, for_peer=for_peer)]
+        running = self._pulls.running(for_peer=for_peer)
+        finished = self._pulls.finished(max_finished + 1, for_peer=for_peer)  # one more shows whether we leave any out
+        pulls = [*running, *finished[:max_finished]]
         if for_peer:
             max_bytes = min(_MAX_PULLS_BYTES, (max_finished + 1) * _MAX_BYTES_PER_PULL)
             pulls = fit_pulls(pulls, max_bytes)
@@ -160,6 +174,7 @@ class Reports:
             arrival=self._arrival,
             pool=self._grants.pool,
             platform=own_platform(),
+            has_all_pulls=len(pulls) == len(running) + len(finished) and self._pulls.remembers_all(),
         )
 
     def images_report(self, _max_finished: int, for_peer: bool) -> ImagesReport:

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from app.admin.documents import PullInfo, PullList
 from app.admin.units import format_rate, format_size, format_span
+from app.doctor.diagnosis import join_names
 from app.plugin.pulls.cells import ID_COLUMN, NODE_COLUMN, duration_cell, sources_cell, state_cell, time_left
 from app.plugin.pulls.detail_view import pull_blocks
 from app.plugin.terminal import BLANK, Block, Cell, Column, Line, Paragraph, Styled, Table
@@ -57,6 +58,9 @@ class PullsView:
     def _list_blocks(self, pull_list: PullList) -> Iterator[Block]:
         yield Paragraph(self._list_headline(pull_list))
         yield from missing_reports_warning(pull_list)
+        if pull_list.lost:
+            nodes = join_names(sorted({pull.node for pull in pull_list.lost}))
+            yield Paragraph(f"It is unknown how {counted(len(pull_list.lost), 'pull')} on {nodes} ended.", "yellow")
 
         if pull_list.running:
             yield BLANK

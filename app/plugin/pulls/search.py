@@ -62,7 +62,8 @@ def search_pulls(api: ApiClient, images: Sequence[str], *, cluster: bool) -> Pul
     all_pulls = api.collect("/api/v1/pulls", PullList, cluster=cluster, limit=str(_MAX_PULLS_SEARCHED))
     running = [pull for pull in all_pulls.running if _is_pull_of_any(pull, images)]
     finished = [pull for pull in all_pulls.finished if _is_pull_of_any(pull, images)]
-    return replace(all_pulls, running=running, running_total=len(running), finished=finished)
+    lost = [pull for pull in all_pulls.lost if _is_pull_of_any(pull, images)]
+    return replace(all_pulls, running=running, running_total=len(running), finished=finished, lost=lost)
 
 
 def is_known_to_be_empty(found: PullList) -> bool:
