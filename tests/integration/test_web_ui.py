@@ -3,7 +3,7 @@
 The web UI shows the nodes, their images and their pulls. A *rollout* is the pulls of one image on several nodes, which
 the UI draws as a graph that links each pull to its `parent`.
 
-The first two tests watch two real mirrors. The others serve the real UI and API for a `FakeFleet`, whose
+The first four tests watch real mirrors. The others serve the real UI and API for a `FakeFleet`, whose
 mirrors report whatever `state` the test gives them. `fake_cluster` builds such a fleet, by default of three nodes
 named `node-0` and so on. The UI polls, so a change of the state soon shows on the page.
 
@@ -11,7 +11,13 @@ named `node-0` and so on. The UI polls, so a change of the state soon shows on t
 asserts that the console has no error, and that no request has left the origin.
 """
 
+import os
 import random
+import re
+import signal
+import subprocess
+import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
@@ -212,7 +218,7 @@ def wait_until_client_is_to_blame(mirror: LoopbackNode) -> None:
     )
 
 
-# -- a real pull -------------------------------------------------------------------
+# -- real mirrors ------------------------------------------------------------------
 
 
 def test_the_ui_follows_a_real_pull_and_the_death_of_its_source(page: Page, tmp_path: Path) -> None:
@@ -278,6 +284,74 @@ def test_the_view_of_an_image_ticks_only_the_nodes_that_deliver_it_now(page: Pag
     asked.stop()
     page.wait_for("Offline", ".connection")
     page.wait_for("This is the state of", "[role=alert]")
+
+
+def test_a_name_on_one_node_is_a_last_copy_and_a_restarted_mirror_still_names_that_node(
+    page: Page, tmp_path: Path
+) -> None:
+    """One test has both steps, since real mirrors take seconds to start. Two nodes have one image by different tags."""
+    image = build_image([b"base", b"top"], own_platform())
+    tagged = "registry.example/shop/api:1.4"
+    witness, asked, holder = (LoopbackNode.make(number, tmp_path, host=fresh_host()) for number in (1, 2, 3))
+    for node, images in (witness, {}), (asked, {"registry.example/shop/api:latest": image}), (holder, {tagged: image}):
+        write_layout(node.layout, images)
+        page.servers.callback(node.stop)
+        node.start(seed=None if node is witness else witness)
+    wait_until("node-2 knows the holder", partial(asked.knows_holders, tagged), timeout_s=_WAIT_S)
+    page.origin = asked.metrics
+
+    # The list and the image's view agree.
+    page.open("images?q=api:1.4", wait_for="Last copies 1")
+    page.wait_for(f"{tagged} Last copy node-3", "tbody tr:only-child")
+    page.click("tbody a")
+    page.wait_for("Last copy Only node-3 serves it")
+
+    # The holder dies, and the mirror that serves the page restarts. Its gossip has then never heard of node-3.
+    page.browser.driver.get("about:blank")
+    holder.kill()
+    asked.stop()
+    wait_until("node-1 misses node-3", witness.nodes_alive, satisfies=lambda alive: "node-3" not in alive)
+    asked.start(seed=witness)
+    wait_until("node-2 is ready", asked.is_ready, timeout_s=_WAIT_S)
+    page.open("", wait_for="1 failed: node-3")
+    page.open("images?q=api:1.4", wait_for="None of the other nodes has such an image")
+
+
+def test_the_demo_brings_back_the_mirrors_that_a_visitor_ends_and_the_rollout_shows_the_loss(
+    page: Page, tmp_path: Path
+) -> None:
+    output = tmp_path / "output"
+    with output.open("w") as file:
+        command = [sys.executable, "-m", "demo.loopback", "--down", "1"]
+        demo = subprocess.Popen(command, stdout=file, stderr=subprocess.STDOUT)
+    page.servers.callback(demo.wait)
+    page.servers.callback(demo.terminate)
+
+    def wait_for_line(pattern: str) -> re.Match[str]:
+        text = wait_until(pattern, output.read_text, satisfies=partial(re.search, pattern), timeout_s=_WAIT_S)
+        return re.search(pattern, text)
+
+    def send(node: str, number: signal.Signals) -> None:
+        os.kill(int(wait_for_line(rf"{node} is process (\d+)")[1]), number)
+
+    page.origin = wait_for_line(r"web UI +(\S+)/ ")[1]
+    page.open("", wait_for="Nodes done 0 of 2")
+
+    # One of the two pulling nodes dies. Its row stays, also when its mirror is back without the pull.
+    send("node-3", signal.SIGKILL)
+    wait_for_line("node-3 was killed by signal 9")
+    wait_for_line("node-3 is back")
+    page.wait_for("Nodes done 1 of 2")
+    page.wait_for("node-3 lost", ".row")
+
+    # The mirror that serves the page stops, and another freezes.
+    page.expected_error = "Failed to load resource"
+    send("node-2", signal.SIGTERM)
+    send("node-1", signal.SIGSTOP)
+    for line in "node-1 is frozen", "node-1 is back", "node-2 has stopped", "node-2 is back", "node-2 pulls .*database":
+        wait_for_line(line)
+    page.wait_for("shop/database")
+    assert "Traceback" not in output.read_text()
 
 
 # -- pulls and rollouts ------------------------------------------------------------
@@ -423,26 +497,84 @@ def test_a_pull_is_not_shown_as_done_while_its_unpacking_can_still_fail(page: Pa
 
 
 @pytest.mark.parametrize(
-    ("section", "dead_node", "note"),
-    [
-        pytest.param("pulls", 1, "The mirror can't update it", id="a pull"),
-        pytest.param("rollouts", 1, "The mirror can't update it", id="the pull that names a rollout"),
-        pytest.param("rollouts", 2, "Some pulls on node-2 are no longer reported", id="another pull of a rollout"),
-    ],
+    "dead_node", [pytest.param(1, id="the pull that names it"), pytest.param(2, id="another pull")]
 )
-def test_a_finished_pull_stays_on_the_page_when_its_node_dies(
-    page: Page, section: str, dead_node: int, note: str
-) -> None:
+def test_a_finished_pull_stays_in_its_rollout_when_its_node_dies(page: Page, dead_node: int) -> None:
     fleet = fake_cluster()
     page.serve(fleet)
-    page.expected_error = "status of 404"
-    page.open(f"{section}/{fleet.mirrors[1].state.finished[0].id}", wait_for=f"node-{dead_node}")
+    page.open(f"rollouts/{fleet.mirrors[1].state.finished[0].id}", wait_for=f"node-{dead_node}")
     header = page.browser.texts("article header")
 
     fleet.mirrors[dead_node].fail()
 
-    page.wait_for(note)
+    page.wait_for(f"the records of node-{dead_node} have a gap")
     assert page.browser.texts("article header") == header
+
+
+def test_the_view_of_a_running_pull_stays_on_the_page_when_its_node_dies(page: Page) -> None:
+    fleet = fake_cluster(pulling=2)
+    page.serve(fleet)
+    page.expected_error = "status of 404"
+    page.open(f"pulls/{fleet.mirrors[1].state.running[0].id}", wait_for="node-1")
+    header = page.browser.texts("article header")
+
+    fleet.mirrors[1].fail()
+
+    page.wait_for("The mirror can't update it")
+    assert page.browser.texts("article header") == header
+
+
+def test_a_rollout_keeps_the_rows_that_the_mirror_has_forgotten(page: Page) -> None:
+    """The mirror that we ask forgets the pulls of dead nodes if it restarts. Here, the reports just lose them."""
+    fleet = fake_cluster(pulling=3)
+    page.serve(fleet)
+    page.open(f"rollouts/{fleet.mirrors[0].state.running[0].id}", wait_for="Nodes done 0 of 3")
+
+    fleet.mirrors[2].state = replace(fleet.mirrors[2].state, running=[])
+
+    page.wait_for("Some pulls on node-2 are no longer reported")
+    page.wait_for("node-2 lost", ".row")
+
+
+@pytest.mark.parametrize("dead_node", [pytest.param(1, id="the first pull"), pytest.param(2, id="another pull")])
+def test_the_pull_of_a_dead_node_stays_in_its_rollout_as_lost(page: Page, dead_node: int) -> None:
+    fleet = fake_cluster()
+    for number in 1, 2:
+        pull = replace(fake_pull(f"node-{number}", IMAGE, share=0.45), began_at=time.time() + number)
+        fleet.mirrors[number].state = replace(fleet.mirrors[number].state, running=[pull])
+    page.serve(fleet)
+    page.open("pulls", wait_for="Nodes done 0 of 2")
+    page.click("h3 a")
+    page.wait_for("The registry sent", ".outcome")
+
+    fleet.mirrors[dead_node].fail()
+    survivor = fleet.mirrors[3 - dead_node]
+    survivor.state = replace(survivor.state, running=[], finished=[replace(survivor.state.running[0], state="done")])
+
+    page.wait_for("Nodes done 1 of 2")
+    page.browser.driver.refresh()
+    page.wait_for("Nodes done 1 of 2")
+    page.wait_for(f"node-{dead_node} lost from the registry last seen at 45%", ".row")
+    page.wait_for(f"It is unknown whether node-{dead_node} got the image")
+
+
+def test_the_link_of_a_rollout_works_at_a_mirror_that_has_never_seen_its_first_node(page: Page) -> None:
+    seen, unseen = fake_cluster(), fake_cluster()
+    for fleet in seen, unseen:
+        first = fleet.mirrors[1]
+        first.state = replace(first.state, finished=[replace(first.state.finished[0], resolving_s=5)])
+    page.serve(seen)
+    page.open("pulls", wait_for="Nodes done 3 of 3")
+    link = page.browser.run("return document.querySelector('h3 a').getAttribute('href')")
+    assert seen.mirrors[1].state.finished[0].id in link.partition("?")[0]
+    page.browser.driver.get("about:blank")
+    page.browser.requests()  # those went to another origin
+
+    unseen.mirrors[1].fail()
+    page.serve(unseen)
+    page.open(link.removeprefix("#/"), wait_for="the records of node-1 have a gap")
+
+    assert page.browser.texts(".row .node") == ["node-0", "node-2"]
 
 
 # -- images and the search ---------------------------------------------------------
@@ -513,11 +645,71 @@ def test_a_long_list_keeps_the_focus_and_the_scroll_position(page: Page) -> None
     assert page.browser.texts(":focus") == page.browser.texts("tbody tr:nth-child(100)")
 
     position = page.browser.run("return scrollY")
-    page.browser.run("document.querySelector(':focus a').click()")
+    page.browser.run("const link = document.querySelector(':focus a'); link.focus(); link.click()")
     page.wait_for("pulled it now")
     page.browser.driver.back()
     page.wait_for("app-", "tbody tr:nth-child(150)")
     assert page.browser.run("return scrollY") == position > 0
+    assert page.browser.texts(":focus") == page.browser.texts("tbody tr:nth-child(100) a")  # so Tab goes on from there
+
+
+def test_only_a_whole_and_valid_name_is_offered_for_an_explanation(page: Page) -> None:
+    fleet = fake_cluster()
+    fleet.mirrors[1].images += [held_image(IMAGE), held_image("docker.io/library/redis:7.4")]
+    page.serve(fleet)
+    explained_by_search = {
+        "REDIS": None,
+        "VALKEY:8": None,
+        "shop/we": None,
+        "web:2.0": None,  # a piece of the name that it finds
+        "4f4fb7": None,
+        "sha256:4f4fb7": None,
+        "registry.example:5000": None,
+        "redis:7": "docker.io/library/redis:7",
+        "team/app:1": "docker.io/team/app:1",
+        "registry.example:5000/app:1": "registry.example:5000/app:1",
+    }
+
+    for search, name in explained_by_search.items():
+        page.open(f"images?q={search}", wait_for=f"found for “{search}”")
+
+        links = [text for text in page.browser.texts("main a") if text.startswith("Explain")]
+        assert links == ([f"Explain what a pull of {name} would do"] if name else []), search
+
+
+def test_a_phone_shows_the_node_of_a_last_copy_and_breaks_names_only_at_separators(page: Page) -> None:
+    fleet = fake_cluster()
+    fleet.mirrors[1].images.append(held_image("registry.example/accounting/reconciliation:20240101"))
+    page.serve(fleet)
+    page.servers.callback(page.browser.set_viewport, 1280, 800)
+    page.browser.set_viewport(360, 800)
+
+    page.open("images", wait_for="on node-1 Last copy")
+
+    broken_words = """
+        const words = document.createTreeWalker(document.querySelector(".image-name"), NodeFilter.SHOW_TEXT);
+        const broken = [];
+        while (words.nextNode()) {
+          const range = new Range();
+          range.selectNode(words.currentNode);
+          if (range.getClientRects().length > 1) broken.push(words.currentNode.data);
+        }
+        return broken;
+    """
+    assert page.browser.run(broken_words) == []
+
+
+def test_a_search_for_the_id_of_a_pull_marks_its_row_and_enter_opens_it(page: Page) -> None:
+    fleet = fake_cluster()
+    pull_id = fleet.mirrors[2].state.finished[0].id
+    page.serve(fleet)
+
+    page.open(f"pulls?q={pull_id}", wait_for=f"{pull_id} is the pull on node-2")
+    assert page.browser.texts(".row[aria-current=true] .node") == ["node-2"]
+    assert not page.browser.shows("No such pull")
+
+    page.type_into_search(Keys.ENTER)
+    page.wait_for("Done on node-2")
 
 
 def test_the_search_finds_a_pull(page: Page) -> None:
@@ -612,6 +804,7 @@ def test_a_lost_connection_is_shown_and_repaired(page: Page) -> None:
     page.expected_error = "status of 502"
     page.is_connected = False
     page.wait_for("The mirror does not respond", "[role=alert]")
+    assert page.browser.shows("It may be down", "[role=alert]")
     assert page.browser.shows("of 3 are healthy")
     assert page.accessibility_violations() == []
 

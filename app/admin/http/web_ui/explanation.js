@@ -50,6 +50,7 @@ function summaryCard(explanation) {
         <div>
           <h1>${imageName(image)}</h1>
           <p class="muted">If a new ${platform} node pulled it now${digestSuffix}</p>
+          ${lastCopyNote(explanation)}
         </div>
         ${parts ? html`<dl class="facts">${explainedSourceFacts(explanation)}</dl>` : nothing}
       </header>
@@ -58,6 +59,15 @@ function summaryCard(explanation) {
         <ul>${sentences.map((sentence) => html`<li>${withInlineCode(capitalize(sentence))}</li>`)}</ul>
       </div>
     </article>
+  `;
+}
+
+/** A holder whose parts were not checked may be a second copy, so we then claim nothing. */
+function lastCopyNote({ holders }) {
+  const possibleCopies = holders.filter((holder) => ["whole", "unknown"].includes(holder.delivers));
+  if (possibleCopies.length !== 1 || possibleCopies[0].delivers !== "whole") return nothing;
+  return html`
+    <p><span class="tag warning">Last copy</span> Only ${nodeLink(possibleCopies[0].node)} serves it by this name.</p>
   `;
 }
 

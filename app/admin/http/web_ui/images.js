@@ -1,17 +1,25 @@
 // The view `#/images`: the cluster's images, and how many nodes have each.
 //
-// A *copy* is a node that has all parts of an image. An image's only copy is its *last copy*. A node with only some
-// parts is *incomplete*, and an image is *lost* if some part is on no node. The mirror does the searching and limits
-// the rows, so the URL's parameters go into the request. An `image` is an `ImageInfo` of the API.
+// A *copy* is a node that serves all parts of an image under a name, so an image has several rows if its names are on
+// different nodes. A name's only copy is its *last copy*. A node with only some parts is *incomplete*, and an image is
+// *lost* if some part is on no node. The mirror does the searching and limits the rows, so the URL's parameters go into
+// the request. An `image` is an `ImageInfo` of the API.
 
 import { clusterResource, fetchResult } from "./api.js";
 import { formatBytes, formatCount, formatNames, formatNumber, shortenDigest, shortenNodeName } from "./format.js";
 import { repeat } from "./vendor/lit-html/directives/repeat.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
 import {
-  dash, filterButton, imageName, imageUrl, messageCard, missingReportsNote, rowLimit, searchField, searchText,
-  showMoreFooter,
+  breakable, dash, filterButton, imageName, imageUrl, messageCard, missingReportsNote, rowLimit, searchField,
+  searchText, showMoreFooter,
 } from "./widgets.js";
+
+const WHOLE_DIGEST = /^(sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128})$/;
+const NAME_WITH_REFERENCE = new RegExp(
+  "^(?:(?<registry>localhost|[\\w-]+(?:\\.[\\w-]+)*:\\d+|[\\w-]+(?:\\.[\\w-]+)+)/)?" +
+    "(?<repository>[a-z0-9]+(?:(?:[._/]|__|-+)[a-z0-9]+)*)" +
+    "(?<tag>:\\w[\\w.-]{0,127})?(?:@(?<digest>.*))?$",
+);
 
 export const imagesView = {
   title: "Images",
@@ -31,7 +39,7 @@ export const imagesView = {
       </div>
       ${missingReportsNote(imageList, "images and copies")}
       ${imageList.total ? imageTable(imageList, route) : noImagesMessage(imageList, params)}
-      ${imageList.total && params.q ? html`<p class="note">${explainLink(params.q)}</p>` : nothing}
+      ${imageList.total ? explainNote(imageList, params.q) : nothing}
     `;
   },
 };
@@ -41,7 +49,7 @@ function imageListResource(route) {
   return clusterResource("images", params, { intervalS: 5 });
 }
 
-/** Opens the only match. If no node has such an image, it explains the typed name. With several matches, we stay. */
+/** Opens the only match. If no node has such an image, it explains a whole name. With several matches, we stay. */
 async function openSearchedImage(route) {
   const text = searchText(route);
   if (!text) return;
@@ -52,7 +60,23 @@ async function openSearchedImage(route) {
   if (!imageList || hasOperatorMovedOn) return;
 
   if (imageList.total === 1) location.assign(rowUrl(imageList.images[0]));
-  else if (imageList.found === 0) location.assign(imageUrl(text));
+  else if (imageList.found === 0 && fullNameOf(text)) location.assign(imageUrl(fullNameOf(text)));
+}
+
+/**
+ * Returns the name or the digest that a search text spells out, or null if it is invalid or only a piece. The mirror
+ * would take a piece such as `shop/we` or `4f4fb7` for an image of Docker Hub, so a name needs its tag or digest.
+ */
+function fullNameOf(text) {
+  if (WHOLE_DIGEST.test(text)) return text;
+  const { registry, repository, tag, digest } = text.match(NAME_WITH_REFERENCE)?.groups ?? {};
+  const hasReference = digest === undefined ? Boolean(tag) : WHOLE_DIGEST.test(digest);
+  if (!hasReference) return null;
+  if (registry) return text;
+  if (repository.includes("/")) return `docker.io/${text}`;
+
+  const isDigestOrHost = /^sha\d+$|\./.test(repository); // as in `sha256:4f4fb7` or `registry.example:5000`
+  return isDigestOrHost ? null : `docker.io/library/${text}`;
 }
 
 /** The view of a tag shows the image that the cluster would choose. So a tag with several is opened by its digest. */
@@ -63,14 +87,27 @@ function rowUrl({ names, digest, is_ambiguous }) {
   return imageUrl(`${repository}@${digest}`);
 }
 
-const explainLink = (name) => html`<a href=${imageUrl(name)}>Explain what a pull of ${name} would do</a>`;
+function explainLink(name) {
+  return html`<a href=${imageUrl(name)}>Explain what a pull of ${breakable(shortenDigest(name))} would do</a>`;
+}
+
+/** If `api:1.4` has found only `registry.example/shop/api:1.4`, it is a piece of that name, and no image of Docker Hub. */
+function explainNote({ images }, search) {
+  const name = fullNameOf(search);
+  const isMeant = name === search || images.some((image) => image.names.some((each) => each.startsWith(name)));
+  return name && isMeant ? html`<p class="note">${explainLink(name)}</p>` : nothing;
+}
 
 /** The nodes whose reports are missing may have any image, so we speak only of the others. */
 function noImagesMessage({ found, unknown_nodes }, params) {
   if (found) return messageCard("No last copies", "The loss of one node would lose none of these images.");
 
   const noNode = unknown_nodes ? "None of the other nodes" : "No node";
-  if (params.q) return messageCard(`${noNode} has such an image`, explainLink(params.q));
+  if (params.q) {
+    const name = fullNameOf(params.q);
+    const advice = "To see what a pull would do, type a whole name with its tag, such as `redis:7`.";
+    return messageCard(`${noNode} has such an image`, name ? explainLink(name) : advice);
+  }
 
   return messageCard(
     unknown_nodes ? `${noNode} has an image` : "No images yet",
@@ -79,7 +116,7 @@ function noImagesMessage({ found, unknown_nodes }, params) {
 }
 
 function imageTable({ images, total }, route) {
-  const imageKey = (image) => `${image.digest} ${image.platforms}`; // the platforms of one index share its digest
+  const imageKey = (image) => `${image.digest} ${image.platforms} ${image.names}`; // several rows can share a digest
   return html`
     <div class="card">
       <table>
@@ -115,16 +152,20 @@ function namesCell(image) {
   const { names, digest, platforms } = image;
   const mainName = names[0] ?? digest;
   const otherNames = names.slice(1).map(shortenDigest);
+  const holders = describeNodes(image.nodes, image.copies); // a narrow screen hides their column
   return html`
     <td class="main">
       <a href=${rowUrl(image)}>${imageName(mainName)}</a>
       ${image.is_ambiguous ? html`<small>${shortenDigest(digest)} · ${platforms.join(", ")}</small>` : nothing}
-      ${otherNames.length ? html`<small>also ${formatNames(otherNames, { maxShown: 2 })}</small>` : nothing}
+      ${otherNames.length ? html`<small>also ${breakable(formatNames(otherNames, { maxShown: 2 }))}</small>` : nothing}
+      ${holders.text ? html`<small class="narrow" title=${holders.tooltip}>on ${holders.text}</small>` : nothing}
     </td>
   `;
 }
 
-function copiesCell({ copies, incomplete, lost }) {
+function copiesCell({ copies, incomplete, lost, excluded }) {
+  if (excluded && !copies && !incomplete) return html`<td class="muted">Excluded</td>`;
+
   let text = formatNumber(copies);
   if (copies === 0) text = "None";
   if (copies === 1) text = "Last copy";

@@ -92,10 +92,10 @@ const notFoundView = {
 const poller = new Poller(renderPage);
 /** @type {Route} */
 let route;
-/** The last URL and scroll position of each view, by its path, so that the operator can return there. */
+/** The last URL, scroll position and focus of each view, by its path, so that the operator can return there. */
 const places = new Map();
-/** Where to scroll as soon as the view has its content, or null. */
-let pendingScrollY = null;
+/** Where to scroll and what to focus as soon as the view has its content, or null. */
+let pendingPlace = null;
 
 // -- from the URL to a view --
 
@@ -107,12 +107,28 @@ function showCurrentUrl() {
 
   // Another path is like a new page. If only the parameters differ, the operator may still be typing a search.
   if (previousRoute && previousRoute.path !== route.path) {
-    places.set(previousRoute.path, { url: previousRoute.url, scrollY });
+    places.set(previousRoute.path, { url: previousRoute.url, scrollY, focus: describeFocus() });
     const place = places.get(route.path);
-    pendingScrollY = place?.url === route.url ? place.scrollY : 0;
+    pendingPlace = place?.url === route.url ? place : { scrollY: 0, focus: null };
     document.querySelector("main").focus({ preventScroll: true });
   }
   renderPage();
+}
+
+/** A view's elements are made anew when the operator returns, so we know a control again by where it leads. */
+const targetOf = (control) => control.getAttribute("href")?.replace(/\?also=.*/, "") ?? control.tagName;
+const controlsWith = (target) =>
+  [...document.querySelectorAll("main :is(a, input)")].filter((control) => targetOf(control) === target);
+
+function describeFocus() {
+  const target = targetOf(document.activeElement);
+  return { target, position: controlsWith(target).indexOf(document.activeElement) };
+}
+
+/** Without this, the first Tab after Back would jump from the middle of a long list to its top. */
+function restoreFocus({ target, position }) {
+  const hasOperatorMovedOn = document.activeElement !== document.querySelector("main");
+  if (!hasOperatorMovedOn) controlsWith(target)[position]?.focus({ preventScroll: true });
 }
 
 function urlOfTab(tab) {
@@ -168,8 +184,11 @@ function renderPage() {
   render(page, document.body);
 
   // The browser can't restore the position itself, since the view is still empty when the URL changes.
-  if (pendingScrollY !== null) scrollTo(0, pendingScrollY);
-  if (responses) pendingScrollY = null;
+  if (!pendingPlace) return;
+  scrollTo(0, pendingPlace.scrollY);
+  if (!responses) return;
+  if (pendingPlace.focus) restoreFocus(pendingPlace.focus);
+  pendingPlace = null;
 }
 
 /** Says neither "Live" nor "Offline" while the view's first request is running, or while the mirror refuses it. */
@@ -227,13 +246,13 @@ function describeAge(responses) {
 
 function offlineAlert(responses) {
   return html`
-    <p class="lost">
+    <p class="offline">
       ${icon("error")}
       <span>
         <strong>The mirror does not respond.</strong>
         ${responses ? describeAge(responses) : nothing}
-        It may be busy, so the web UI keeps trying. If this lasts, check that <code>rykte ui</code> or your port
-        forwarding still runs.
+        It may be down or busy, so the web UI keeps trying. If this lasts, check that the mirror runs, and also
+        <code>rykte ui</code> or your port forwarding.
       </span>
     </p>
   `;

@@ -9,7 +9,7 @@ import { groupBy, sorted, unique } from "./lists.js";
 import { repeat } from "./vendor/lit-html/directives/repeat.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
 import {
-  colourKey, dash, filterButton, findingItem, icon, messageCard, nodeLink, rowLimit, searchField, searchText,
+  breakable, colourKey, dash, filterButton, findingItem, icon, messageCard, nodeLink, rowLimit, searchField, searchText,
   showMoreFooter, withInlineCode,
 } from "./widgets.js";
 
@@ -144,7 +144,7 @@ function nodeRow(node, nodeList) {
   return html`
     <tr>
       <td class="main">
-        <strong>${node.node}</strong>
+        <strong>${breakable(node.node)}</strong>
         ${node.node === nodeList.node ? html`<span class="tag">this node</span>` : nothing}
         ${node.pulling ? html`<span class="tag active">${formatCount(node.pulling, "pull")}</span>` : nothing}
         ${traffic ? narrowScreenTraffic(traffic) : nothing}

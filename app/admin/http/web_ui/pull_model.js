@@ -6,6 +6,8 @@
 //     startOf(pull)       began_at                                 endOf(pull)
 //          |-- resolving_s --|------ seconds ------|-- unpacking_s --|
 //                the tag          the download
+//
+// The views add a state of their own: a pull is "lost" if it was running when its mirror stopped reporting.
 
 import { compareNames, groupBy, maxOf, sorted, sumOf } from "./lists.js";
 
@@ -20,10 +22,11 @@ export const REGISTRY = "";
  * @property {number} attemptCount
  * @property {number} beganAt
  * @property {number} endedAt While pulls are running, this is how far they have come.
- * @property {PullInfo[]} pulls Sorted by node. `running`, `done` and `failed` divide them by their state.
+ * @property {PullInfo[]} pulls Sorted by node. `running`, `done`, `failed` and `lost` divide them by their state.
  * @property {PullInfo[]} running Includes those that containerd is unpacking.
  * @property {PullInfo[]} done
  * @property {PullInfo[]} failed
+ * @property {PullInfo[]} lost
  * @property {number} from_peers Bytes, named as in a pull.
  * @property {number} from_registry
  * @property {number} approvals
@@ -43,6 +46,8 @@ export const startOf = (pull) => pull.began_at - pull.resolving_s;
 export const endOf = (pull) => pull.began_at + pull.seconds + (pull.unpacking_s ?? 0);
 export const referenceNounOf = (image) => (image.includes("@") ? "digest" : "tag");
 export const layersOf = (pull) => pull.parts.filter((part) => part.kind === "layer");
+export const isOver = (pull) => pull.state === "done" || pull.state === "failed";
+export const asLost = (pull) => ({ ...pull, state: "lost" });
 export const countFailovers = (pull) => sumOf(pull.parts, (part) => part.failovers);
 
 /** Returns how much of a pull has arrived, from 0 to 1. */
@@ -114,7 +119,8 @@ export function fallbackNameOf(pulls) {
  * @returns {Rollout[]} The oldest first.
  */
 export function rolloutsOf(pullList) {
-  const attemptsByRollout = groupBy([...pullList.finished, ...pullList.running], (pull) => pull.rollout);
+  const attempts = [...pullList.finished, ...pullList.running, ...pullList.lost.map(asLost)];
+  const attemptsByRollout = groupBy(attempts, (pull) => pull.rollout);
   const rollouts = [...attemptsByRollout.values()].map(summarizeRollout);
   return sorted(rollouts, (a, b) => a.beganAt - b.beganAt);
 }
@@ -126,7 +132,12 @@ export function rolloutsOf(pullList) {
 export function summarizeRollout(attempts) {
   const oldestFirst = sorted(attempts, (a, b) => startOf(a) - startOf(b));
   const latestByNode = new Map();
-  for (const attempt of oldestFirst) latestByNode.set(attempt.node, attempt);
+  for (const attempt of oldestFirst) {
+    // A node's next mirror may find the lost pull still running, and report it with an earlier start.
+    const known = latestByNode.get(attempt.node);
+    const knowsMore = attempt.state === "lost" && known && !["failed", "lost"].includes(known.state);
+    if (!knowsMore) latestByNode.set(attempt.node, attempt);
+  }
   const pulls = sorted(latestByNode.values(), (a, b) => compareNames(a.node, b.node));
 
   // A mirror that has missed the tag names only the repository, so the longest name is the complete one.
@@ -143,6 +154,7 @@ export function summarizeRollout(attempts) {
     running: pulls.filter((pull) => pull.state === "running" || pull.state === "unpacking"),
     done: pulls.filter((pull) => pull.state === "done"),
     failed: pulls.filter((pull) => pull.state === "failed"),
+    lost: pulls.filter((pull) => pull.state === "lost"),
     from_peers: sumOf(attempts, (attempt) => attempt.from_peers),
     from_registry: sumOf(attempts, (attempt) => attempt.from_registry),
     approvals: sumOf(attempts, (attempt) => attempt.approvals),

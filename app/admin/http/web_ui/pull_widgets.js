@@ -2,30 +2,43 @@
 // `PartInfo`s. A `rollout` is a `Rollout` of pull_model.js.
 
 import {
-  capitalize, formatBytes, formatCount, formatDuration, formatNames, formatTimeOfDay, shortenNodeName,
+  capitalize, formatBytes, formatCount, formatDuration, formatNames, formatNumber, formatTimeOfDay, shortenNodeName,
 } from "./format.js";
 import { unique } from "./lists.js";
 import { fallbackNameOf, layersOf } from "./pull_model.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
-import { colourKey, dash, icon, nodeLink, partsBar } from "./widgets.js";
+import { colourKey, dash, icon, nodeLink, nodeUrl, partsBar } from "./widgets.js";
 
 /** The length of a node's name where room is scarce, as in the graph. */
 export const SHORT_NAME_LENGTH = 13;
 /** At most this many hosts of hosts.toml are named beside the registry, as with `MAX_OTHER_HOSTS` on the server. */
 const MAX_OTHER_HOSTS = 4;
+/** The link to a rollout has the ids of this many further pulls, which is all that the API accepts. */
+const MAX_OTHER_IDS = 3;
 
-export const pullUrl = (pull) => `#/pulls/${encodeURIComponent(pull.id)}`;
+/** The mirror can't show a lost pull, so its link leads to the state of its node. */
+export const pullUrl = (pull) => (pull.state === "lost" ? nodeUrl(pull.node) : `#/pulls/${encodeURIComponent(pull.id)}`);
 
-/** A rollout with a single attempt has that pull's `id`, and leads straight to the pull. */
-export function rolloutUrl(rollout) {
-  const section = rollout.attemptCount > 1 ? "rollouts" : "pulls";
-  return `#/${section}/${encodeURIComponent(rollout.id)}`;
+/** A rollout with a single attempt leads straight to the pull. */
+export function rolloutUrl({ id, attemptCount, pulls, lost }) {
+  if (attemptCount === 1 || lost.length === pulls.length) return pullUrl(pulls[0]);
+
+  // Only its own node reports a pull. Without other ids, the link would fail while that node is down.
+  const otherIds = pulls.map((pull) => pull.id).filter((otherId) => otherId !== id);
+  const query = new URLSearchParams({ also: otherIds.slice(0, MAX_OTHER_IDS) });
+  return `#/rollouts/${encodeURIComponent(id)}?${query}`;
 }
 
-/** The time that a finished rollout took. It is unknown if the mirrors have seen none of its pulls completely. */
+/** The time that a finished rollout took. It is unknown if the mirrors have missed an end, or all beginnings. */
 export function rolloutDuration(rollout) {
-  const isKnown = rollout.pulls.some((pull) => pull.took_s !== null);
+  const isKnown = !rollout.lost.length && rollout.pulls.some((pull) => pull.took_s !== null);
   return isKnown ? formatDuration(rollout.endedAt - rollout.beganAt) : dash;
+}
+
+export function lostTag({ lost }) {
+  if (!lost.length) return nothing;
+  const tooltip = `The reports of ${formatNames(lost.map((pull) => pull.node))} ended during the pull`;
+  return html`<span class="tag warning" title=${tooltip}>${formatNumber(lost.length)} lost</span>`;
 }
 
 export function sourceLegend(pulls) {

@@ -2,13 +2,13 @@
 //
 // The API lists single pulls, one for each node and attempt. pull_model.js groups those of one image into a `Rollout`.
 
-import { clusterResource } from "./api.js";
+import { clusterResource, fetchResult } from "./api.js";
 import {
   capitalize, formatBytes, formatCount, formatNumber, formatPercent, formatRoughDuration, shortenNodeName,
 } from "./format.js";
 import { sorted, sumOf } from "./lists.js";
-import { fallbackBytesOf, rolloutsOf, shareFromPeers } from "./pull_model.js";
-import { rolloutDuration, rolloutUrl, sourceLegend } from "./pull_widgets.js";
+import { asLost, fallbackBytesOf, rolloutsOf, shareFromPeers } from "./pull_model.js";
+import { lostTag, pullUrl, rolloutDuration, rolloutUrl, sourceLegend } from "./pull_widgets.js";
 import { rolloutCard } from "./rollout.js";
 import { repeat } from "./vendor/lit-html/directives/repeat.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
@@ -32,19 +32,40 @@ export const pullsView = {
   resources: (route) => ({ foundPulls: searchPulls(searchText(route)) }),
   render({ foundPulls }, route, responses) {
     const tableFooter = (totalRows) => showMoreFooter(route, totalRows);
-    const isSearch = responses.foundPulls.resource.params.q !== ""; // the list may be that of an earlier search
-    const hasFoundNothing = isSearch && !foundPulls.running.length && !foundPulls.finished.length;
+    const search = responses.foundPulls.resource.params.q; // the list may be that of an earlier search
+    const hasFoundNothing = search && !allPullsOf(foundPulls).length;
     return html`
       <div class="heading">
         <h1>Pulls</h1>
-        <div class="tools">${searchField(route, "Search by image, node or ID")}</div>
+        <div class="tools">${searchField(route, "Search by image, node or ID", () => openSearchedPull(route))}</div>
       </div>
       ${hasFoundNothing
         ? noMatchMessage(foundPulls)
-        : rolloutSections(foundPulls, { maxRollouts: rowLimit(route), tableFooter, isSearch })}
+        : rolloutSections(foundPulls, { maxRollouts: rowLimit(route), tableFooter, search })}
     `;
   },
 };
+
+const allPullsOf = ({ running, finished, lost }) => [...running, ...finished, ...lost.map(asLost)];
+
+/** A search finds whole rollouts. Returns the one pull that it names by its id, if it does. */
+const findPullById = (pullList, search) => allPullsOf(pullList).find((pull) => pull.id === search.toLowerCase());
+
+/** Opens the pull with the typed id, or else the only rollout that matches. With several, we stay. */
+async function openSearchedPull(route) {
+  const text = searchText(route);
+  if (!text) return;
+
+  // The list on the screen may still be that of the previous keystroke.
+  const pullList = (await fetchResult(searchPulls(text).url))?.body;
+  const hasOperatorMovedOn = location.hash !== route.url;
+  if (!pullList || hasOperatorMovedOn) return;
+
+  const pull = findPullById(pullList, text);
+  const rollouts = rolloutsOf(pullList);
+  if (pull) location.assign(pullUrl(pull));
+  else if (rollouts.length === 1) location.assign(rolloutUrl(rollouts[0]));
+}
 
 function noMatchMessage(pullList) {
   const advice = html`Give a node's name or a pull's ID in full. The mirrors keep only their latest pulls.
@@ -60,9 +81,9 @@ function noMatchMessage(pullList) {
  * @param {number} options.maxRollouts Limits the cards, and also the table's rows.
  * @param {(totalRows: number) => TemplateResult} options.tableFooter Offers the rows beyond that limit, if any.
  * @param {Set<string>} [options.deadNodes] The names of the nodes that don't respond.
- * @param {boolean} [options.isSearch] Whether the list has only the pulls that a search has found.
+ * @param {string} [options.search] The text by which the list's pulls were found.
  */
-export function rolloutSections(pullList, { maxRollouts, tableFooter, deadNodes, isSearch }) {
+export function rolloutSections(pullList, { maxRollouts, tableFooter, deadNodes, search = "" }) {
   const rollouts = rolloutsOf(pullList);
   const finishedNewestFirst = sorted(rollouts.filter(isFinished), (a, b) => b.endedAt - a.endedAt);
 
@@ -73,7 +94,7 @@ export function rolloutSections(pullList, { maxRollouts, tableFooter, deadNodes,
   const footer = tableFooter(finishedNewestFirst.length);
   const isTruncated = pullList.finished.length >= MAX_PULLS;
   return html`
-    ${cardSection(cardRollouts, pullList, { deadNodes, isSearch })}
+    ${cardSection(cardRollouts, pullList, { deadNodes, search })}
     ${finishedSection(finishedNewestFirst.slice(0, maxRollouts), pullList.now_at, footer)}
     ${isTruncated ? html`<p class="note">Only the latest ${MAX_PULLS} finished pulls are counted.</p>` : nothing}
   `;
@@ -89,20 +110,21 @@ function isCurrent(rollout, nowAt) {
 
 // -- the cards --
 
-function cardSection(rollouts, pullList, { deadNodes, isSearch }) {
+function cardSection(rollouts, pullList, { deadNodes, search }) {
   const runningCount = pullList.running_total;
   const hasCards = rollouts.length > 0;
 
-  const heading = runningCount ? "Pulling now" : "Latest pull";
-  const idleText = isSearch ? "No such pull is running" : "No pull is running";
+  const foundPull = findPullById(pullList, search);
+  const { heading, remark } = foundPull ? describeFoundPull(foundPull) : describeCards(runningCount, search);
 
-  const cards = repeat(rollouts, (rollout) => rollout.id, (rollout) => rolloutCard(rollout, { deadNodes }));
+  const cardOf = (rollout) => rolloutCard(rollout, { deadNodes, markedId: foundPull?.id });
+  const cards = repeat(rollouts, (rollout) => rollout.id, cardOf);
   const shownRunningCount = sumOf(rollouts, (rollout) => rollout.running.length);
   return html`
     <section aria-labelledby="running">
       <div class="heading">
         <h2 id="running">${heading}</h2>
-        <span class="muted">${runningCount ? formatCount(runningCount, "pull") : idleText}</span>
+        <span class="muted">${remark}</span>
         ${hasCards ? sourceLegend(rollouts.flatMap((rollout) => rollout.pulls)) : nothing}
       </div>
       ${missingReportsNote(pullList, "pulls")}
@@ -110,6 +132,17 @@ function cardSection(rollouts, pullList, { deadNodes, isSearch }) {
       ${morePullsNote(runningCount - shownRunningCount)}
     </section>
   `;
+}
+
+function describeFoundPull(pull) {
+  const link = html`<a href=${pullUrl(pull)}>${pull.id} is the pull on ${shortenNodeName(pull.node)}</a>`;
+  return { heading: "Found by its ID", remark: link };
+}
+
+function describeCards(runningCount, search) {
+  if (runningCount) return { heading: "Pulling now", remark: formatCount(runningCount, "pull") };
+  if (search) return { heading: "Latest match", remark: "No such pull is running" };
+  return { heading: "Latest pull", remark: "No pull is running" };
 }
 
 function noPullsMessage({ unknown_nodes }) {
@@ -157,7 +190,7 @@ function finishedRow(rollout, nowAt) {
   return html`
     <tr>
       <td class="main">
-        <a href=${rolloutUrl(rollout)}>${imageName(rollout.image)}</a> ${failureSummary(rollout)}
+        <a href=${rolloutUrl(rollout)}>${imageName(rollout.image)}</a> ${lostTag(rollout)} ${failureSummary(rollout)}
         <small class="narrow">${pulledBy} · ${rolloutDuration(rollout)} · ${age}</small>
       </td>
       <td class="medium-up ellipsis">${pulledBy}</td>

@@ -11,11 +11,11 @@ import {
 import { clearHighlight, highlightSupplyPath, supplyGraph } from "./graph.js";
 import { maxOf, unique } from "./lists.js";
 import {
-  REGISTRY, countFailovers, fallbackNameOf, layersOf, progressOf, summarizeRollout, suppliesOf,
+  REGISTRY, asLost, countFailovers, fallbackNameOf, isOver, layersOf, progressOf, summarizeRollout, suppliesOf,
 } from "./pull_model.js";
 import {
-  SHORT_NAME_LENGTH, causeBox, failoverBadge, noManifestCard, otherHostsNote, pullProgressBar, pullUrl, rolloutDuration,
-  rolloutUrl, sourceLegend,
+  SHORT_NAME_LENGTH, causeBox, failoverBadge, lostTag, noManifestCard, otherHostsNote, pullProgressBar, pullUrl,
+  rolloutDuration, rolloutUrl, sourceLegend,
 } from "./pull_widgets.js";
 import { repeat } from "./vendor/lit-html/directives/repeat.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
@@ -34,10 +34,11 @@ export const rolloutView = {
   tab: "pulls",
   resources(route) {
     const path = `rollouts/${encodeURIComponent(route.id)}`;
-    return { rolloutInfo: apiResource(path, { wait: PEER_WAIT_S }, { intervalS: 1, merge: keepFinishedPulls }) };
+    const params = { wait: PEER_WAIT_S, also: route.params.get("also") };
+    return { rolloutInfo: apiResource(path, params, { intervalS: 1, merge: keepUnreportedPulls }) };
   },
   render({ rolloutInfo }, route) {
-    const rollout = summarizeRollout(rolloutInfo.pulls);
+    const rollout = summarizeRollout([...rolloutInfo.pulls, ...rolloutInfo.lost.map(asLost)]);
     return html`
       <div class="heading">
         ${backLink(route, "pulls", "Pulls")}<h1 class="visually-hidden">Rollout</h1>${sourceLegend(rollout.pulls)}
@@ -50,19 +51,24 @@ export const rolloutView = {
 };
 
 /**
- * Only its own node reports a pull, so the rollout would lose a row when that node dies. A finished pull can't change,
- * so we keep it, and name its node in `unreportedNodes`.
+ * The mirror that we ask remembers the pulls of a node that dies, but not if it restarts itself. The rollout would then
+ * lose rows, and look complete. So we keep each pull that we have shown, and name its node in `unreportedNodes`.
  */
-function keepFinishedPulls(shown, next) {
-  const reportedIds = new Set(next.pulls.map((pull) => pull.id));
-  const kept = shown.pulls.filter((pull) => ["done", "failed"].includes(pull.state) && !reportedIds.has(pull.id));
-  return { ...next, pulls: [...next.pulls, ...kept], unreportedNodes: unique(kept.map((pull) => pull.node)) };
+function keepUnreportedPulls(shown, next) {
+  const knownIds = new Set([...next.pulls, ...next.lost].map((pull) => pull.id));
+  const kept = [...shown.pulls, ...shown.lost].filter((pull) => !knownIds.has(pull.id));
+  return {
+    ...next,
+    pulls: [...next.pulls, ...kept.filter(isOver)],
+    lost: [...next.lost, ...kept.filter((pull) => !isOver(pull))],
+    unreportedNodes: unique(kept.map((pull) => pull.node)),
+  };
 }
 
 function keptPullsNote({ unreportedNodes }) {
   if (!unreportedNodes?.length) return nothing;
   const headline = `Some pulls on ${formatNames(unreportedNodes)} are no longer reported.`;
-  return missingDataNote(headline, "They are shown as they ended, but the mirror's summary leaves them out.");
+  return missingDataNote(headline, "They are shown as they were last seen, but the mirror's summary leaves them out.");
 }
 
 /** The mirror's own words on how the rollout went. The list of pulls does not have them. */
@@ -77,8 +83,10 @@ function outcomeBox({ summary, cause }) {
  * @param {number} [options.maxRows] How many nodes get a row.
  * @param {Set<string>} [options.deadNodes] The names of the nodes that don't respond, for the graph.
  * @param {TemplateResult} [options.outcome] Goes below the header.
+ * @param {string} [options.markedId] The id of the pull that the operator has searched for.
  */
-export function rolloutCard(rollout, { maxRows = MAX_ROWS_IN_LIST, deadNodes = new Set(), outcome = nothing }) {
+export function rolloutCard(rollout, options) {
+  const { maxRows = MAX_ROWS_IN_LIST, deadNodes = new Set(), outcome = nothing, markedId } = options;
   const { pulls } = rollout;
   const heading = html`<h3><a href=${rolloutUrl(rollout)}>${imageName(rollout.image)}</a></h3>`;
   const noneHasManifest = pulls.every((pull) => pull.problem);
@@ -97,7 +105,7 @@ export function rolloutCard(rollout, { maxRows = MAX_ROWS_IN_LIST, deadNodes = n
       ${outcome}
       <div class="body ${pulls.length > MAX_DETAILED_ROWS ? "many" : ""}">
         ${supplyGraph(pulls, deadNodes)}
-        ${nodeRows(rollout, maxRows)}
+        ${nodeRows(rollout, maxRows, markedId)}
       </div>
     </article>
   `;
@@ -105,7 +113,9 @@ export function rolloutCard(rollout, { maxRows = MAX_ROWS_IN_LIST, deadNodes = n
 
 // -- the header --
 
-function subheading({ pulls, failed, beganAt }) {
+function subheading(rollout) {
+  const { pulls, failed, beganAt } = rollout;
+
   // A node may have some layers already, or not know all of them yet, so the largest figures count.
   const size = maxOf(pulls, (pull) => pull.size);
   const layerCount = maxOf(pulls, (pull) => layersOf(pull).length);
@@ -113,6 +123,7 @@ function subheading({ pulls, failed, beganAt }) {
     <p class="muted">
       ${formatBytes(size)} in ${formatCount(layerCount, "layer")} · began at ${formatTimeOfDay(beganAt)}
       ${failed.length ? html`<span class="tag error">${formatNumber(failed.length)} failed</span>` : nothing}
+      ${lostTag(rollout)}
     </p>
   `;
 }
@@ -135,7 +146,7 @@ function timeFact(rollout) {
 
 // -- a row for each node --
 
-function nodeRows(rollout, maxRows) {
+function nodeRows(rollout, maxRows, markedId) {
   const { pulls } = rollout;
   const hasDetails = pulls.length <= MAX_DETAILED_ROWS;
   const hasColumns = pulls.length > MAX_SINGLE_COLUMN_ROWS;
@@ -143,7 +154,8 @@ function nodeRows(rollout, maxRows) {
   const nameWidth = maxOf(pulls, (pull) => nameOf(pull).length); // the same in all rows, so that the bars line up
 
   const shownPulls = pulls.slice(0, maxRows);
-  const rows = repeat(shownPulls, (pull) => pull.node, (pull) => nodeRow(pull, { name: nameOf(pull), hasDetails }));
+  const rowOf = (pull) => nodeRow(pull, { name: nameOf(pull), hasDetails, isMarked: pull.id === markedId });
+  const rows = repeat(shownPulls, (pull) => pull.node, rowOf);
   const showAllLink = html`<a href=${rolloutUrl(rollout)}>Show all ${formatNumber(pulls.length)} nodes</a>`;
   return html`
     <div class="rows ${hasColumns ? "columns" : ""}" .style="--name:${nameWidth}ch">
@@ -153,7 +165,7 @@ function nodeRows(rollout, maxRows) {
   `;
 }
 
-function nodeRow(pull, { name, hasDetails }) {
+function nodeRow(pull, { name, hasDetails, isMarked }) {
   const suppliersText = describeSuppliers(pull);
   const tooltip = `${pull.node}: ${suppliersText}, ${formatRate(pull.bytes_per_s)}`;
   const nodeName = html`<span class="node"><bdi>${name}</bdi></span>`;
@@ -166,6 +178,7 @@ function nodeRow(pull, { name, hasDetails }) {
   return html`
     <li>
       <a class="row" href=${pullUrl(pull)} title=${tooltip} data-node=${pull.node}
+        aria-current=${isMarked || nothing}
         @pointerenter=${highlightSupplyPath} @pointerleave=${clearHighlight}
         @focus=${highlightSupplyPath} @blur=${clearHighlight}>
         ${nodeName}${pullProgressBar(pull)}<span class="state">${stateMark(pull)}</span>
@@ -185,6 +198,8 @@ function stateMark(pull) {
       return checkMark("done");
     case "failed":
       return html`<span class="error">${icon("error")}<span class="visually-hidden">failed</span></span>`;
+    case "lost":
+      return html`<span class="warning">lost</span>`;
   }
 }
 
@@ -204,6 +219,8 @@ function supplierName(pull, { from }) {
 
 /** Returns a text such as "25.0 MB/s · 8 s left". */
 function describeSpeedAndTime(pull) {
+  if (pull.state === "lost") return `last seen at ${formatPercent(progressOf(pull))}`;
+
   const speed = pull.state === "unpacking" ? "unpacking" : formatRate(pull.bytes_per_s);
   const isRunning = pull.state === "running";
   if (isRunning && pull.remaining_s !== null) return `${speed} · ${formatRoughDuration(pull.remaining_s)} left`;

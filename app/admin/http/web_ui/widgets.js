@@ -71,15 +71,19 @@ export function backLink(route, tab, text) {
 }
 
 /** The quotes make the search exact, so that the link to `node-1` does not show `node-10`. */
-export const nodeLink = (name) => html`<a href="#/nodes?q=${encodeURIComponent(`"${name}"`)}">${name}</a>`;
+export const nodeUrl = (name) => `#/nodes?q=${encodeURIComponent(`"${name}"`)}`;
+export const nodeLink = (name) => html`<a href=${nodeUrl(name)}>${breakable(name)}</a>`;
 export const imageUrl = (name) => `#/images/${encodeURIComponent(name)}`;
+
+/** Lets a name wrap behind its separators. To a browser it is one word, which a narrow screen would cut anywhere. */
+export const breakable = (name) => name.split(/(?<=[/:@_]|\D\.)/).map((piece) => html`${piece}<wbr>`);
 
 /** The name of an image, with less weight on its registry and path. */
 export function imageName(name) {
   const pathLength = name.lastIndexOf("/") + 1;
   const path = name.slice(0, pathLength);
   const rest = name.slice(pathLength);
-  return html`<span class="image-name"><span>${path}</span>${shortenDigest(rest)}</span>`;
+  return html`<span class="image-name"><span>${breakable(path)}</span>${breakable(shortenDigest(rest))}</span>`;
 }
 
 /** Shows what a text has between backticks as code. The mirror's messages mark commands in this way. */
