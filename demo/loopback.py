@@ -217,7 +217,7 @@ class SlowPulls:
         time_to_kill: Future[None] = Future()
         running_pull = threads.submit(self._try_pull, image_name, puller, time_to_kill)
 
-        wait([time_to_kill, running_pull], return_when=FIRST_COMPLETED)  # type: ignore[misc]
+        wait([time_to_kill, running_pull], return_when=FIRST_COMPLETED)
         holder = None if running_pull.done() else self._sender_of_largest_layer(puller)
         has_killed = holder is not None and self._keeper.kill_if_all_up(holder)
         if running_pull.result() and has_killed:

@@ -91,7 +91,7 @@ function explainLink(name) {
   return html`<a href=${imageUrl(name)}>Explain what a pull of ${breakable(shortenDigest(name))} would do</a>`;
 }
 
-/** If `api:1.4` has found only `registry.example/shop/api:1.4`, it is a piece of that name, and no image of Docker Hub. */
+/** If `api:1.4` finds only `registry.example/shop/api:1.4`, it is a piece of that name, and not from Docker Hub. */
 function explainNote({ images }, search) {
   const name = fullNameOf(search);
   const isMeant = name === search || images.some((image) => image.names.some((each) => each.startsWith(name)));

@@ -17,7 +17,9 @@ const MAX_OTHER_HOSTS = 4;
 const MAX_OTHER_IDS = 3;
 
 /** The mirror can't show a lost pull, so its link leads to the state of its node. */
-export const pullUrl = (pull) => (pull.state === "lost" ? nodeUrl(pull.node) : `#/pulls/${encodeURIComponent(pull.id)}`);
+export function pullUrl(pull) {
+  return pull.state === "lost" ? nodeUrl(pull.node) : `#/pulls/${encodeURIComponent(pull.id)}`;
+}
 
 /** A rollout with a single attempt leads straight to the pull. */
 export function rolloutUrl({ id, attemptCount, pulls, lost }) {

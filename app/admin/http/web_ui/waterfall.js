@@ -42,7 +42,7 @@ export function rolloutWaterfall({ pulls }) {
   const durationOf = (pull) => endOf(pull) - startOf(pull);
   const slowestPulls = sorted(pulls, (a, b) => durationOf(b) - durationOf(a)).slice(0, MAX_ROLLOUT_ROWS);
   const rows = slowestPulls.map((pull) => ({
-    label: html`<a href=${pullUrl(pull)}>${shortenNodeName(pull.node)}</a>`,
+    label: html`<a href=${pullUrl(pull)}>${shortenNodeName(pull.node)}</a>${pull.state === "lost" ? " (lost)" : ""}`,
     bars: wholePullBars(pull),
   }));
 

@@ -93,6 +93,16 @@ def test_a_pull_is_reported_while_it_runs_and_after_its_end() -> None:
     assert reporter.state_report(max_finished=0).finished == []
 
 
+def test_a_report_says_whether_it_leaves_out_a_pull() -> None:
+    reporter = Reporter()
+    reporter.download_image()
+    reporter.containerd.store_image()
+    reporter.containerd.pass_time(SETTLE_S)
+
+    assert reporter.state_report(max_finished=1).has_all_pulls
+    assert not reporter.state_report(max_finished=0).has_all_pulls
+
+
 def test_the_report_of_an_idle_node_does_not_change() -> None:
     """An unchanged report need not be sent again."""
     reporter = Reporter()
