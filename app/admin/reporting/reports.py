@@ -37,6 +37,9 @@ from gossip.membership import Member
 
 #: How often a new node lists its pods. One listing is not enough: a container shows its image only after the pull.
 _ARRIVAL_INTERVAL_S = 10
+#: A restarted mirror joins the gossip before it opens its port. So we offer it its history this often, for this long.
+_RETURN_INTERVAL_S = 0.5
+_RETURN_TIMEOUT_S = 10.0
 #: Room for the pulls in a report to a peer. The rest of the report has much less.
 _MAX_PULLS_BYTES = MAX_REPORT_BYTES // 2
 #: Room for about 120 layers. A report gets this much for each finished pull that the peer asks for, and once more. Its
@@ -119,6 +122,8 @@ class Reports:
         self._watching_since = self._started_at
         self._previous_pull_at: float | None = None
         self._arrival: Arrival | None = None
+        #: The latest restarted mirror whose history we keep, and when it has joined.
+        self._returned: tuple[Member, float] | None = None
 
         self._sampling = BackgroundTask("history of the traffic", self.traffic.take_sample, retry_s=TRAFFIC_INTERVAL_S)
         self._saving = BackgroundTask("pull history", self._save_pull_history, retry_s=TRAFFIC_INTERVAL_S)
@@ -144,8 +149,9 @@ class Reports:
             self._histories.hand_over()
 
     def record_join(self, member: Member) -> None:
-        """Give a restarted mirror its history at once. Until then, nobody reports its earlier pulls."""
-        if self._histories.has_history_of(member):
+        """Give a restarted mirror its history as soon as possible. Until then, nobody reports its earlier pulls."""
+        if self._histories.owes_history(member):
+            self._returned = (member, self._wall_clock())
             self._saving.wake()
 
     def state_report(self, max_finished: int, for_peer: bool) -> StateReport:
@@ -194,6 +200,12 @@ class Reports:
         """Update the pull history, and send it if it has changed. Return the seconds until the next call."""
         self._update_pull_history()
         self._histories.send()
+
+        if self._returned is not None:
+            member, joined_at = self._returned
+            if self._histories.owes_history(member) and 0 <= self._wall_clock() - joined_at < _RETURN_TIMEOUT_S:
+                return _RETURN_INTERVAL_S
+            self._returned = None
 
         # Run at the same moment as the next sample of the traffic; this saves a wake-up.
         return TRAFFIC_INTERVAL_S - self._wall_clock() % TRAFFIC_INTERVAL_S
