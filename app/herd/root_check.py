@@ -11,11 +11,13 @@ pauses, and a new root would cost a second copy. Case: `test_a_restart_of_the_ro
 | says yes | wait |
 | first closes the connection, or is silent | wait for `PROGRESS_TTL_S` from that first failure |
 | first refuses the connection | wait for that time, and for up to `MAX_RESTART_S` more |
-| is no live member | wait only for the rest of such a time, if it has begun |
+| has stopped in order, as in an upgrade | wait as if it had refused the connection at that moment |
+| is no live member for another reason | wait only for the rest of such a time, if it has begun |
 | says no, or fails in another way | get `RootLost`, and one of them becomes the new root |
 """
 
 from collections.abc import Callable
+from math import inf
 
 from app.herd import settings
 from app.herd.coordinator import Coordinator
@@ -27,7 +29,7 @@ from app.oci.key import Digest
 from app.peers.client import Peers
 from app.peers.errors import PeerError
 from app.peers.tags import node_name_of
-from gossip.membership import Member
+from gossip.membership import Member, MemberState
 
 #: The values of `PeerError.reason` that a mirror causes while it restarts or pauses.
 _TRANSIENT_FAILURES = ("refused", "closed", "timeout")
@@ -53,12 +55,21 @@ class RootChecker:
         self.herds_in_check: set[Digest] = set()
         #: The roots whose mirror does not respond, and until when nodes wait for it to come back.
         self._grace_ends_at: LimitedDict[str, float] = LimitedDict(settings.MAX_LONG_POLLS)
+        self._stopped_at: LimitedDict[str, float] = LimitedDict(settings.MAX_LONG_POLLS)
+
+    def record_departure(self, member: Member) -> None:
+        """Call this when a member has left or failed, or runs no mirror any more."""
+        if member.state is not MemberState.FAILED:
+            self._stopped_at[member.name] = self._clock()
 
     def check_root(self, root: str, request: ParentRequest) -> bool:
         """Ask the root about the request's blob, and return whether nodes should go on waiting for it. Blocks."""
         member = self._current_member(root)
         if member is None:  # it has left the gossip, but may be restarting
-            return self._clock() < self._grace_ends_at.get(root, 0.0)
+            # Its goodbye comes before any request can fail. Case: `test_an_upgrade_of_the_root_costs_no_second_copy`.
+            stopped_at = self._stopped_at.get(root, -inf)
+            grace_ends_at = self._grace_ends_at.get(root, _end_of_grace(stopped_at, request, is_machine_up=True))
+            return self._clock() < grace_ends_at
         if member.name == request.node:  # a restarted node must not wait for itself
             return False
 
@@ -66,7 +77,8 @@ class RootChecker:
         try:
             reply = self._ask_member(member, RootQuery(request.digest, repository=request.repository))
         except PeerError as error:
-            grace_ends_at = self._grace_ends_at.setdefault(root, _end_of_grace(self._clock(), request, error))
+            first_end = _end_of_grace(self._clock(), request, is_machine_up=error.reason == "refused")
+            grace_ends_at = self._grace_ends_at.setdefault(root, first_end)
             return self._clock() < grace_ends_at and error.reason in _TRANSIENT_FAILURES
         finally:
             self.herds_in_check.discard(request.herd_key)
@@ -99,12 +111,12 @@ class RootChecker:
         return reply
 
 
-def _end_of_grace(now: float, request: ParentRequest, error: PeerError) -> float:
-    """Return until when nodes wait for a root whose mirror has just begun to fail with this error."""
-    ends_at = now + settings.PROGRESS_TTL_S
+def _end_of_grace(failed_at: float, request: ParentRequest, *, is_machine_up: bool) -> float:
+    """Return until when nodes wait for a root whose mirror has not responded since this time."""
+    ends_at = failed_at + settings.PROGRESS_TTL_S
 
-    # A refused connection shows that the machine is still up, so the mirror also gets the time that the pull can spare.
-    if error.reason == "refused":
+    # On a machine that is still up, the mirror also gets the time that the pull can spare.
+    if is_machine_up:
         ends_at += min(request.spare_ms / 1000, settings.MAX_RESTART_S)
     return ends_at
 

@@ -1,8 +1,8 @@
-"""Simulated rollouts in which the root's mirror goes away for good (`app/herd`, `app/fetch`).
+"""Simulated rollouts in which the root's mirror goes away (`app/herd`, `app/fetch`).
 
 The root's containerd goes on downloading, but no other host can copy from it. So the others wait for a restart, and
-then choose a new root, which costs a second copy. That wait uses up most of the time that their deadlines allow. If the
-new root does not begin with the layers that occupy their download slots, each of them falls back to the registry.
+otherwise choose a new root, which costs a second copy. That wait uses up most of the time that their deadlines allow.
+If the new root does not begin with the layers that occupy their download slots, each of them falls back too.
 
 The first root is host 0. The seed decides the order in which each containerd requests the layers.
 """
@@ -46,3 +46,15 @@ def test_a_lost_root_costs_at_most_one_more_copy(run: Run, scenario: Scenario) -
 
     assert outcome.copies <= _MAX_COPIES
     assert max(outcome.seconds) < promised_s(scenario.single_host_s)
+
+
+@pytest.mark.parametrize("mishap", [Mishap.RESTART, Mishap.CRASH])
+def test_an_upgrade_of_the_root_costs_no_second_copy(run: Run, mishap: Mishap) -> None:
+    """The uplink is thin, so the root's mirror is back while most layers still wait for a download slot."""
+    pulls = [Pull(host=host, image="app", at_s=0.2 if host else 0) for host in range(3)]
+    images = [Image("app", layers=[10 * MB] * 9)]
+    fault = Fault(mishap, at_s=10, for_s=8, host=0)
+
+    outcome = run(Scenario([Host()] * 3, images, pulls, [fault], uplink=2 * MB, first_byte_s=0.12))
+
+    assert outcome.copies < 1.05

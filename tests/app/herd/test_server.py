@@ -32,6 +32,7 @@ from app.herd.messages import (
 from app.herd.settings import FORK_DELAY_S, MAX_LONG_POLLS, PROGRESS_TTL_S, SETTLE_TIMEOUT_S
 from app.peers.errors import Reason
 from app.peers.messages import BadMessage, PeerMessage, parse_message
+from gossip.membership import Member, MemberState
 from lab.fakes.clock import FakeClock
 from tests.app.herd.network import DIGEST, MIB, NAMES, Network, NullListener, parent_request, registry_report
 
@@ -228,6 +229,24 @@ def test_nodes_keep_waiting_for_a_root_whose_mirror_restarts_in_time() -> None:
     clock.now += PROGRESS_TTL_S
 
     assert type(_send_to_a(network, REQUEST_WITH_ROOT_B)) is AskAgain
+
+
+@pytest.mark.parametrize(
+    ("state", "gone_for_s", "reply"),
+    [
+        pytest.param(MemberState.LEFT, PROGRESS_TTL_S + 4, AskAgain, id="stopped, within the time to spare"),
+        pytest.param(MemberState.LEFT, PROGRESS_TTL_S + 5, RootLost, id="stopped, beyond that time"),
+        pytest.param(MemberState.FAILED, 0, RootLost, id="failed"),
+    ],
+)
+def test_the_wait_for_a_stopped_root_counts_from_its_goodbye(state, gone_for_s, reply) -> None:
+    clock = FakeClock()
+    network = Network("a", clock=clock)
+
+    network.nodes["a"].server.root_checker.record_departure(Member("b", "192.0.2.1", 7946, state))
+    clock.now += gone_for_s
+
+    assert type(_send_to_a(network, parent_request("a", root="b", spare_ms=5000))) is reply
 
 
 def test_the_latest_member_of_a_node_replaces_the_earlier_ones() -> None:
