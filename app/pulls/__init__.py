@@ -26,6 +26,7 @@ Read the files in this order:
   - `names.py`: which image name a pull has
 - `resolve.py` and `leases.py`: how steps 1 and 2 are matched, and what the leases then show
 - `downloaders.py`: which lease belongs to the request for a manifest
+- `turns.py`: when step 2 waits, because too many pulls have begun
 - `monitor.py`: the background tasks that drive `Pulls`
 - at the edges: `eviction.py` (a full table), `unseen.py` (pulls that bypass the mirror), `metrics.py`, `settings.py`
 
