@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from compression import zstd
+
 from lab.nodes.command import run
 
 ROOT = Path(__file__).parents[1]
@@ -80,8 +82,8 @@ class BuiltImage:
 
 
 def open_layer(blob: bytes) -> tarfile.TarFile:
-    """Open a layer of the image. The program `unzstd` unpacks it, because Python reads zstd only from 3.14 on."""
-    return tarfile.open(fileobj=io.BytesIO(subprocess.check_output(["unzstd"], input=blob)))
+    """Open a layer of the image. It is unpacked at once, since each seek backwards in a zstd stream starts it again."""
+    return tarfile.open(fileobj=io.BytesIO(zstd.decompress(blob)))
 
 
 def build_image(
