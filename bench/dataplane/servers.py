@@ -11,6 +11,7 @@ from pathlib import Path
 from app.commands.keygen import new_key
 from lab.images import TestImage, write_layout
 from lab.loopback.mirrors import LoopbackNode, free_port, wait_for
+from lab.nodes.rykte import PYTHON
 from lab.programs import program
 
 HOST = "127.0.0.1"
@@ -81,8 +82,8 @@ def running_servers(image: TestImage, root: Path) -> Iterator[Servers]:
 @contextmanager
 def _running_nodes(image: TestImage, root: Path) -> Iterator[tuple[LoopbackNode, LoopbackNode]]:
     """Start two nodes of Rykte: the holder of the image, and an empty node that knows this holder."""
-    holder = LoopbackNode.make(1, root)
-    relay = LoopbackNode.make(2, root)
+    holder = LoopbackNode.make(1, root, python=PYTHON)
+    relay = LoopbackNode.make(2, root, python=PYTHON)
     holder.key_file = relay.key_file = root / "key"
     holder.key_file.touch(0o600)
     holder.key_file.write_text(new_key())

@@ -34,6 +34,7 @@ from bench.overhead.crowd import Crowd
 from lab.images import TestImage, build_image, write_layout
 from lab.loopback.mirrors import LoopbackNode, wait_for
 from lab.loopback.serf_agent import SerfAgent
+from lab.nodes.rykte import PYTHON
 from lab.process_stat import own_cpu_seconds
 
 #: Each of the other members gets a new image at this interval.
@@ -156,7 +157,7 @@ def main() -> None:
     options = parser.parse_args()
 
     with tempfile.TemporaryDirectory(prefix="rykte-bench-") as directory:
-        node = LoopbackNode.make(1, Path(directory), host="127.76.0.1")
+        node = LoopbackNode.make(1, Path(directory), host="127.76.0.1", python=PYTHON)
         images = {
             f"registry.example/bench/{number}:v1": build_image(layers=[b"layer %d" % number])
             for number in range(options.images)

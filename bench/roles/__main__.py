@@ -42,6 +42,7 @@ from bench.roles.reports import HANDLERS
 from bench.roles.runner import RoleRunner
 from bench.roles.usage import UsageTable
 from lab.loopback.mirrors import LoopbackNode
+from lab.nodes.rykte import PYTHON
 
 _HELD_IMAGES = 60
 _NEW_IMAGE_INTERVAL_S = 3600.0
@@ -102,7 +103,7 @@ def main() -> str | None:
     with ExitStack() as stack:
         # In memory, because containerd syncs each of the many blobs to the disk, which can take half a minute.
         root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rykte-bench-", dir="/dev/shm")))
-        node = LoopbackNode.make(1, root, host="127.76.0.1")
+        node = LoopbackNode.make(1, root, host="127.76.0.1", python=PYTHON)
         node.key_file = _write_cluster_key(root)
 
         new_image_interval_s = _NEW_IMAGE_INTERVAL_S / options.members

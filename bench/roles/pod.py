@@ -1,7 +1,6 @@
 """Runs what a mirror has beside it on a real node: containerd, and the second container of its pod."""
 
 import subprocess
-import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from itertools import batched
@@ -10,6 +9,7 @@ from pathlib import Path
 from bench.roles.reports import LAYERS, image_name
 from lab.images import build_archive, build_image
 from lab.loopback.mirrors import wait_for
+from lab.nodes.rykte import PYTHON
 from lab.programs import program
 
 #: `ctr` fails to import one archive with thousands of images.
@@ -61,7 +61,7 @@ def running_watch_hosts(root: Path, key_file: Path) -> Iterator[tuple[int, tuple
     exchange.mkdir()
     shared_options = "--certs-dir", str(root / "certs.d"), "--exchange-dir", str(exchange)
     arguments = ["mirror", "add", "--watch", "--replace", "--registry", "_default", "--mirror", "http://127.0.0.1:7950"]
-    command = [sys.executable, "-m", "app", *arguments, "--key-file", str(key_file), *shared_options]
+    command = [PYTHON, "-m", "app", *arguments, "--key-file", str(key_file), *shared_options]
 
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as watch:
         try:

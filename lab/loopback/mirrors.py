@@ -24,6 +24,7 @@ from app.net.address import host_port
 
 T = TypeVar("T")
 
+_OWN_PYTHON = Path(sys.executable)
 _DEFAULT_GOSSIP_PORT = 7946
 _DEFAULT_REGISTRY_PORT = 7950
 #: Nodes that share a host look for free ports this far apart, so that they don't choose the same ones.
@@ -52,10 +53,12 @@ class LoopbackNode:
     options: tuple[str, ...] = ()
     #: The key file of a node that needs credentials. None starts an open node.
     key_file: Path | None = None
+    #: The interpreter of the mirror. Benchmarks take the image's, since speed and memory depend on it.
+    python: Path = _OWN_PYTHON
     process: "subprocess.Popen[bytes] | None" = field(default=None, repr=False)
 
     @classmethod
-    def make(cls, number: int, root: Path, host: str = "") -> "LoopbackNode":
+    def make(cls, number: int, root: Path, host: str = "", *, python: Path = _OWN_PYTHON) -> "LoopbackNode":
         """Create a node at `host` (default: 127.0.0.<number>) with its files below `root`.
 
         It uses the default ports, or the next free ones. If several nodes share a `host`, each number has ten ports of
@@ -68,7 +71,8 @@ class LoopbackNode:
         metrics_port = free_port(host, registry_port + 1)
 
         name = f"node-{number}"
-        return cls(name, host, registry_port, metrics_port, gossip_port, layout=root / name, log=root / f"{number}.log")
+        log = root / f"{number}.log"
+        return cls(name, host, registry_port, metrics_port, gossip_port, layout=root / name, log=log, python=python)
 
     @property
     def registry(self) -> str:
@@ -87,7 +91,7 @@ class LoopbackNode:
 
     def command(self, seed: "LoopbackNode | None") -> list[str]:
         """Return the command line. `seed` is the node to join, or None for a single node."""
-        command = [sys.executable, "-m", "app", "serve", "--node-name", self.name, "--advertise-addr", self.host]
+        command = [str(self.python), "-m", "app", "serve", "--node-name", self.name, "--advertise-addr", self.host]
         command += ["--registry-addr", host_port(self.host, self.registry_port)]
         command += ["--metrics-addr", host_port(self.host, self.metrics_port)]
         command += ["--gossip-addr", host_port(self.host, self.gossip_port)]

@@ -19,6 +19,7 @@ from bench.dataplane.measure import resident_megabytes
 from lab.images import build_image, write_layout
 from lab.loopback.mirrors import LoopbackNode, wait_for
 from lab.loopback.serf_agent import SerfAgent
+from lab.nodes.rykte import PYTHON
 from lab.process_stat import own_cpu_seconds
 
 _GOSSIP_PORT = 7946
@@ -45,7 +46,9 @@ class RealCluster:
     """
 
     def __init__(self, engine: str, folder: Path, further_agents: int) -> None:
-        self._nodes = [LoopbackNode.make(number, folder, host=f"127.0.9.{number}") for number in (1, 2, 3)]
+        self._nodes = [
+            LoopbackNode.make(number, folder, host=f"127.0.9.{number}", python=PYTHON) for number in (1, 2, 3)
+        ]
         self._agents_of_mirrors: list[SerfAgent] = []
         for node in self._nodes:
             write_layout(node.layout, {})
