@@ -3,8 +3,11 @@
 # The first stage always runs on the build machine's architecture, because the build runs no program of the image.
 ARG BUILDER=docker.io/library/debian:trixie-slim
 FROM --platform=$BUILDPLATFORM ${BUILDER} AS build
-RUN apt-get update && apt-get install --yes --no-install-recommends python3-venv
+RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates elfutils python3-venv
 ARG TARGETARCH
+COPY .python-version /source/
+COPY lab/setup /source/lab/setup
+COPY requirements/conda.txt /source/requirements/
 COPY image /source/image
 RUN /source/image/tree.sh base "$TARGETARCH" /image/base
 COPY requirements /source/requirements

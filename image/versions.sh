@@ -1,4 +1,4 @@
-# The Debian release of the image, and that release's Python. The chart and the tests call it `python3`, and so need no change with it.
-# The Containerfile builds on the same release.
+# The Debian release of the image's libraries, on which the Containerfile builds too.
 suite=trixie
-python_version=3.13
+# The image's Python. The chart and the tests call it `python3`. After a change, run lock.sh, which pins its build.
+python_version=3.15

@@ -129,6 +129,7 @@ def _build_image(work: Path, name: str, url: str, output: Path) -> Digest:
         _run("tar", "--extract", "--file", archive, "--directory", layout)  # adds the blobs, and replaces index.json
         sbom = output / f"rykte-{VERSION}-{architecture}.spdx.json"
         _run("syft", "scan", f"--platform=linux/{architecture}", "--source-name=rykte", f"--source-version={VERSION}",
+             "--select-catalogers=+conda-meta-cataloger",  # for an image, it is off by default
              f"--output=spdx-json={sbom}", f"oci-dir:{layout}", SYFT_CHECK_FOR_APP_UPDATE="false")  # fmt: skip
         (descriptor,) = json.loads((layout / "index.json").read_text())["manifests"]
         del descriptor["annotations"]

@@ -36,3 +36,6 @@ jobs:
           python3 -m venv .venv
           .venv/bin/python -m pip install --quiet --no-deps --require-hashes -r requirements/audit.txt
           .venv/bin/pip-audit --strict --disable-pip --require-hashes -r requirements/run.txt
+      # The image's Python is pinned, and Dependabot can't move that pin. If conda-forge has a newer build, commit this change.
+      - run: image/lock.sh && git diff --exit-code
+        if: ${{ !cancelled() }}

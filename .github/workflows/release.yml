@@ -23,7 +23,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container:
-      image: buildpack-deps:trixie # has the image's Python, so that Debian's own build compiles the bytecode
+      image: buildpack-deps:trixie # the image's Debian release
     permissions:
       contents: write # for the release on GitHub
       packages: write # for the image and the chart

@@ -2,14 +2,12 @@
 # Prints what this user on this machine lacks for a part of `make test`, or nothing if the part can run. It installs nothing.
 # usage: lacks.sh chart|workflows|ipv6|pulls
 set -euo pipefail
-root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
-. "$root/image/versions.sh"
 
 is_debian() {
     grep -qsx ID=debian /etc/os-release
 }
 
-# The versions in programs.sh are pinned by the hashes of their packages for x86-64.
+# Most programs in programs.sh are pinned by the hashes of their packages for x86-64.
 can_use_conda_forge() {
     [ "$(uname -sm)" = "Linux x86_64" ]
 }
@@ -22,7 +20,7 @@ can_make_namespaces() {
 }
 
 can_get_image_python() {
-    can_use_conda_forge || grep -qx "VERSION_CODENAME=$suite" /etc/os-release || "$root/image/python.sh" --installed &>/dev/null
+    [[ $(uname -m) =~ ^(x86_64|aarch64)$ ]]
 }
 
 case $1 in
@@ -35,7 +33,7 @@ pulls)
     elif ! is_debian; then
         echo "Debian, for its packages of containerd and a registry"
     elif ! can_get_image_python; then
-        echo "Python $python_version with venv, as in the image (name it by PYTHON=)"
+        echo "x86-64 or arm64, for the image's Python"
     fi
     ;;
 *)

@@ -9,7 +9,18 @@ set -euo pipefail
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 cache=${RYKTE_CACHE:-$HOME/.cache/rykte}/programs
-. "$root/image/versions.sh"
+
+# Micromamba and Python exist for both architectures. The other packages of conda-forge are pinned only for x86-64.
+architecture=amd64 micromamba_hash=8761c382127e6363bd9e0a2451aa3ef90d071a79133f736e2f759a3bf13040dd
+if [ "$(uname -m)" = aarch64 ]; then
+    architecture=arm64 micromamba_hash=e705ffeed90ce0659eb546e4b1e1028c9eaf0bc9cc854867b19ac5ce0ba5852f
+fi
+
+# Prints the image's packages from conda-forge as micromamba's specs.
+# usage: image_specs amd64|arm64
+image_specs() {
+    awk -v architecture="$1" '$1 == architecture { printf "%s==%s[sha256=%s] ", $2, $3, $4 }' "$root/image/conda.lock"
+}
 
 # For each program: one of the functions below, and the arguments of the function. Tests must not depend on the exact versions
 # from Debian, because they change.
@@ -32,18 +43,21 @@ declare -A sources=(
     [gomirror]="go_build bench/dataplane/gomirror"
     [helm]="conda_forge kubernetes-helm 4.2.0 3ffe57d53a8e727ac8c896efad0c2cd334bda2aa9d79332a0b63beccbbff693b"
     [helm-3.14]="conda_forge kubernetes-helm 3.14.4 e9f68e3e6d9c9211c7a1c4971ae8aaa7c8449ddb26c92b69c9bb3f833f56f731"
+    # The image's Python, to run on this machine. It has the same series of OpenSSL as the image.
+    [image-python]="conda_environment $(image_specs $architecture) openssl=3.5"
+    [image-python-amd64]="conda_files linux-64 $(image_specs amd64)"
+    [image-python-arm64]="conda_files linux-aarch64 $(image_specs arm64)"
     [inter]="npm @fontsource-variable/inter 5.3.2 3f4591ec7f7cf1763ce7afb6dc8c4c351ae7c942f18ec344491acb231b27a409"
     [kubectl]="conda_forge kubernetes-client 1.34.3 1d64241b9bc5bd6513094543b98e19ce80918b9df392cee6e001aebaafadcc8e"
     [kubernetes-node]="conda_forge kubernetes-node 1.34.3 d1f62e267993e810823d9feecd9937b0295115d285a703e345630a9df4131c16"
     [kubernetes-server]="conda_forge kubernetes-server 1.34.3 631a0431adb3dde7c9599b4dc0f8b8b2c53d2c7bb3b1dc558f66adef0024c907"
     [lit-html]="npm lit-html 3.3.3 ae004138a6327c362fee8e48db2a8ee9619a6ca3014c802857395e6ac447a0eb"
     [memberlist]="go_build lab/setup/memberlist"
-    [micromamba]="rattler micromamba 2.9.0 8761c382127e6363bd9e0a2451aa3ef90d071a79133f736e2f759a3bf13040dd"
+    [micromamba]="rattler micromamba 2.9.0 $micromamba_hash"
     [npm]="conda_environment nodejs==26.8.2[sha256=d2ffa873e897f12ba93ed14074264175dbe3476f0481dcdb8e9346d05a93f183]"
     [patchelf]="debian bookworm patchelf"
     [promtool]="debian trixie promtool"
-    [python-$python_version]="conda_environment python=$python_version"
-    [python-3.15]="conda_environment python=3.15"
+    [python]="conda_environment python=$(<"$root/.python-version")"
     [serf]="go_install github.com/hashicorp/serf/cmd/serf@v0.11.0"
     [syft]="conda_forge syft 1.44.0 52dd0df33a38f6c4d226431bba6da36e6af9a7ed85d1f30c6909bb307bca5f90"
     [zizmor]="conda_forge zizmor 1.23.1 80188255dbd17fba8b2f2d84dd0f5fc67c3e4c62ea40618fb561f409488b8355"
@@ -138,18 +152,37 @@ rattler() {
 # Gets packages of conda-forge with their dependencies.
 # usage: conda_environment [OPTION...] SPEC...
 conda_environment() {
-    [ "$(uname -m)" = x86_64 ] || fail "this package of conda-forge is for x86-64: ${*: -1}"
+    local argument
+    [ "$(uname -s)" = Linux ] || fail "these packages of conda-forge are for Linux: $*"
     rmdir "$work/tree"
     MAMBA_REGISTER_ENVS=false MAMBA_REMOTE_MAX_RETRIES=4 client micromamba create --yes --log-level error \
         --root-prefix "$cache/conda" --prefix "$work/tree" --override-channels --channel conda-forge "$@" >/dev/null
+
+    # Don't rely on each version of micromamba to select by the hash.
+    for argument in "$@"; do
+        [[ $argument =~ ^(.+)==.*sha256=([0-9a-f]+) ]] || continue
+        grep -q "\"sha256\": \"${BASH_REMATCH[2]}\"" "$work/tree/conda-meta/${BASH_REMATCH[1]}"-*.json ||
+            fail "micromamba has installed another build than $argument"
+    done
+}
+
+# Unpacks packages of conda-forge for any platform, as files of the image's /usr, with their licences. It runs none of them.
+# usage: conda_files PLATFORM SPEC...
+conda_files() {
+    local spec package
+    MAMBA_ADD_PIP_AS_PYTHON_DEPENDENCY=false conda_environment --no-deps --no-pyc --relocate-prefix /usr --platform "$@"
+    mkdir -p "$work/tree/share/doc"
+    for spec in "${@:2}"; do
+        package=$(sed -n 's/.*"extracted_package_dir": "\(.*\)".*/\1/p' "$work/tree/conda-meta/${spec%%=*}"-*.json)
+        cp -r "${package:?}/info/licenses" "$work/tree/share/doc/${spec%%=*}"
+    done
 }
 
 # Gets a package of conda-forge, without its dependencies.
 # usage: conda_forge PACKAGE VERSION SHA256
 conda_forge() {
+    [ "$(uname -m)" = x86_64 ] || fail "this package of conda-forge is for x86-64: $1"
     conda_environment --no-deps "$1==$2[sha256=$3]"
-    # Don't rely on each version of micromamba to select by the hash.
-    grep -q "\"sha256\": \"$3\"" "$work/tree/conda-meta/$1"-*.json || fail "$1 $2 does not have the hash $3"
 }
 
 # Unpacks a package of npm's registry, without its dependencies.
@@ -192,7 +225,7 @@ get() {
     } | sha256sum | head -c 12)
     destination=$(realpath "$cache")/$1-$state
     if [ ! -e "$destination" ]; then
-        printf 'getting %s from %s\n' "$1" "${source[*]:0:3}"
+        printf 'getting %s from %s\n' "$1" "$(sed 's/\[sha256=[0-9a-f]*\]//g' <<<"${source[*]:0:3}")"
         work=$(mktemp -d "$cache/new.XXXXXX")
         mkdir "$work/tree"
         "${source[@]}"

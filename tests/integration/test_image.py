@@ -8,6 +8,7 @@ Some clusters have a webhook that injects a monitoring *agent* into each pod by 
 ignore such an agent. The tests' agent ends each Python that loads it, so a process that works has ignored it.
 """
 
+import json
 import re
 import shlex
 import stat
@@ -42,7 +43,7 @@ DROP_ALL_CAPABILITIES = [word for name in DEFAULT_CAPABILITIES.split() for word 
 #: A program that loads all extension modules, and prints their number. It fails if a library of one of them is missing.
 LOAD_ALL_EXTENSIONS = f"""
 import ctypes, pathlib
-found = [path for top in ("/usr/lib/{PYTHON}", "/usr/local/lib") for path in pathlib.Path(top).rglob("*.so")]
+found = list(pathlib.Path("/usr/lib/{PYTHON}").rglob("*.so"))
 for path in found:
     ctypes.CDLL(str(path))
 print(len(found))
@@ -229,6 +230,17 @@ def test_each_extension_module_finds_its_libraries(node: Node, tmp_path: Path) -
     assert loaded_modules > 60  # so the program has looked in the right directories
 
 
+def test_python_loads_the_libraries_of_debian(node: Node, image: BuiltImage, tmp_path: Path) -> None:
+    """Scanners judge these libraries by Debian's records. They would miss copies from conda-forge."""
+    container = Container(node, user="65532:65532", directory=tmp_path)
+    program = "import ssl, pyexpat, zlib, ctypes, bz2, lzma, compression.zstd; print(open('/proc/self/maps').read())"
+
+    mapped_files = container.run("python3", "-c", program)
+
+    for library in ("ssl", "crypto", "expat", "z", "ffi", "bz2", "lzma", "zstd"):
+        assert re.search(rf" /usr/lib/\w+-linux-gnu/lib{library}\.so", mapped_files), library
+
+
 # The archive has what the program, its licences and scanners need, and little else.
 
 
@@ -251,8 +263,8 @@ def test_the_only_programs_are_the_init_process_python_and_rykte(image: BuiltIma
 @pytest.mark.parametrize(
     "pattern",
     [
-        pytest.param(r"dist-packages/(pip|setuptools)|/ensurepip", id="package managers"),
-        pytest.param(r"dist-packages/.*/tests?/", id="tests"),
+        pytest.param(r"site-packages/(pip|setuptools)|/ensurepip", id="package managers"),
+        pytest.param(r"site-packages/.*/tests?/", id="tests"),
         pytest.param(r"\.(h|c|cpp|a|pyx)$", id="files for compilers"),
         pytest.param(r"__pycache__/.*\.tmp", id="temporary files"),
     ],
@@ -268,7 +280,7 @@ def test_the_unpacked_image_is_small(image: BuiltImage) -> None:
 def test_each_module_has_bytecode_that_stays_valid_if_file_times_change(image: BuiltImage) -> None:
     """The file system is read-only, so Python would compile a module without such bytecode at each start."""
     entries = image.entries()
-    app = f"usr/local/lib/{PYTHON}/dist-packages/app"
+    app = f"usr/lib/{PYTHON}/site-packages/app"
     modules = [
         name for name in entries if name.endswith(".py") and f"/{PYTHON}/" in name and not name.startswith("etc/")
     ]
@@ -287,19 +299,24 @@ def debian_packages(image: BuiltImage) -> set[str]:
     return {Path(name).name for name in image.entries() if name.startswith("var/lib/dpkg/status.d/")}
 
 
-def test_the_image_has_our_licence_and_that_of_each_debian_package(image: BuiltImage) -> None:
+def test_the_image_has_our_licence_and_that_of_each_package(image: BuiltImage) -> None:
     entries = image.entries()
 
     assert image.content("usr/share/doc/rykte/LICENSE") == (ROOT / "LICENSE").read_bytes()
     assert image.content("usr/share/doc/rykte/NOTICE") == (ROOT / "NOTICE").read_bytes()
+    assert b"PYTHON SOFTWARE FOUNDATION LICENSE" in image.content("usr/share/doc/python/LICENSE")
+    assert "usr/share/doc/libmpdec/COPYRIGHT.txt" in entries
     for package in debian_packages(image):
         # The directory can be a link to that of a related package.
         assert f"usr/share/doc/{package}/copyright" in entries or f"usr/share/doc/{package}" in entries, package
 
 
-def test_vulnerability_scanners_find_the_debian_packages_with_their_versions(image: BuiltImage) -> None:
-    assert {"libc6", "libssl3t64", f"{PYTHON}-minimal"} <= debian_packages(image)
-    assert f"\nVersion: {PYTHON_VERSION}.".encode() in image.content(f"var/lib/dpkg/status.d/{PYTHON}-minimal")
+def test_vulnerability_scanners_find_the_packages_with_their_versions(image: BuiltImage) -> None:
+    assert {"libc6", "libssl3t64", "libexpat1", "zlib1g"} <= debian_packages(image)
+    assert b"\nVersion: 3." in image.content("var/lib/dpkg/status.d/libssl3t64")
+
+    (python_record,) = [name for name in image.entries() if name.startswith("usr/conda-meta/python-")]
+    assert json.loads(image.content(python_record))["version"].startswith(f"{PYTHON_VERSION}.")
 
 
 # The build itself. `make image` does not use the Containerfile, so the two could drift apart.

@@ -10,11 +10,11 @@ bytes. `lab.upstream` is the registry, and `node.rykte` a node's mirror.
 import json
 from collections.abc import Callable, Iterator
 from functools import partial
+from pathlib import Path
 
 import pytest
 
-from lab.built_image import PYTHON_VERSION
-from lab.nodes.command import run
+from lab.built_image import PYTHON_VERSION, ROOT
 from lab.nodes.containerd import Release
 from lab.nodes.holders import wait_until_forgotten, wait_until_granted, wait_until_known, wait_until_served
 from lab.nodes.image import MEBIBYTE, Image
@@ -260,7 +260,8 @@ def test_a_node_that_joins_later_pulls_from_the_others_and_serves_them(lab: Lab)
     assert puller.has_whole(joiners_image)
 
 
-def test_the_labs_mirrors_run_with_the_python_version_of_the_image(lab: Lab):
-    mirrors_python = f"/proc/{lab.nodes['n1'].rykte.process.pid}/exe"
+def test_the_labs_mirrors_run_with_the_python_build_of_the_image(lab: Lab):
+    mirrors_python = Path(f"/proc/{lab.nodes['n1'].rykte.process.pid}/exe").resolve()
+    (record,) = mirrors_python.parents[1].glob(f"conda-meta/python-{PYTHON_VERSION}.*.json")
 
-    assert run(mirrors_python, "--version").startswith(f"Python {PYTHON_VERSION}.")
+    assert json.loads(record.read_text())["sha256"] in (ROOT / "image/conda.lock").read_text()

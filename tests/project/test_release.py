@@ -14,6 +14,7 @@ from click import ClickException
 from click.testing import CliRunner
 
 from app import __version__
+from lab.built_image import PYTHON_VERSION
 from release.build import ROOT, main, release_notes
 from tests.released_chart import IMAGE_DIGEST, NOTES, make_released_chart
 
@@ -66,14 +67,14 @@ def test_the_version_has_a_form_that_helm_pip_and_registries_accept():
     assert re.fullmatch(r"\d+\.\d+\.\d+(-(alpha|beta|rc)\.\d+)?", __version__)
 
 
-def test_the_classifiers_name_the_oldest_and_the_newest_tested_python():
+def test_the_classifiers_name_the_oldest_python_and_that_of_the_image():
     """PyPI shows the classifiers of setup.cfg as the supported versions."""
     setup_cfg = configparser.ConfigParser()
     setup_cfg.read(ROOT / "setup.cfg")
     oldest = setup_cfg["options"]["python_requires"].removeprefix(">=")
-    (newest,) = re.findall(r"^NEWEST_PYTHON := (.*)", (ROOT / "Makefile").read_text(), re.MULTILINE)
 
-    assert re.findall(r"Python :: (3\.\d+)", setup_cfg["metadata"]["classifiers"]) == [oldest, newest]
+    assert oldest == (ROOT / ".python-version").read_text().strip()
+    assert re.findall(r"Python :: (3\.\d+)", setup_cfg["metadata"]["classifiers"]) == [oldest, PYTHON_VERSION]
 
 
 # -- The notes ----------------------------------------------------------------

@@ -23,7 +23,7 @@ from packaging.version import Version
 
 from app import __version__
 from app.oci.key import Digest
-from lab.built_image import open_layer
+from lab.built_image import PYTHON_VERSION, open_layer
 from lab.docs.blocks import shell_blocks
 from lab.images import write_layout
 from lab.kubernetes.cluster import Cluster
@@ -139,12 +139,12 @@ def test_the_top_layer_of_each_architecture_has_all_files_of_the_product(release
 
     for top_layer in top_layers:
         with open_layer(top_layer) as layer:
-            installed_files = {name.partition("/dist-packages/")[2] for name in layer.getnames()}
+            installed_files = {name.partition("/site-packages/")[2] for name in layer.getnames()}
         assert product_files() - installed_files == set()
 
 
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
-def test_the_sbom_lists_rykte_debians_packages_and_the_locked_requirements(
+def test_the_sbom_lists_rykte_python_debians_packages_and_the_locked_requirements(
     release_dir: Path, architecture: str
 ) -> None:
     sbom = (release_dir / f"rykte-{__version__}-{architecture}.spdx.json").read_text()
@@ -152,6 +152,8 @@ def test_the_sbom_lists_rykte_debians_packages_and_the_locked_requirements(
     locked_versions = pins("run.txt")
 
     assert "pkg:pypi/rykte@" in sbom
+    assert f"pkg:generic/python@{PYTHON_VERSION}." in sbom
+    assert "libmpdec" in {package["name"] for package in json.loads(sbom)["packages"]}
     assert re.search(rf"pkg:deb/debian/libssl3t64@[^\"]*arch={architecture}", sbom)
     for name in requirements:
         assert any(f"pkg:pypi/{name}@{version}" in sbom for version in locked_versions[name]), name
