@@ -87,7 +87,7 @@ def _matches(login: Login, image: Key) -> bool:
         return False
 
     # The path is compared as a text, so `/shop` also matches `/shopping`.
-    return f"/{image.repository}".startswith(login.path) and all(map(fnmatchcase, labels, pattern_labels))
+    return f"/{image.repository}".startswith(login.path) and all(map(fnmatchcase, labels, pattern_labels, strict=True))
 
 
 def _split_host(host: str) -> tuple[list[str], str]:
