@@ -20,7 +20,7 @@ can_make_namespaces() {
 }
 
 can_get_image_python() {
-    [[ $(uname -m) =~ ^(x86_64|aarch64)$ ]]
+    [[ $(uname -sm) =~ ^Linux\ (x86_64|aarch64)$ ]]
 }
 
 case $1 in
