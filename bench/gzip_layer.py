@@ -54,7 +54,7 @@ def gzip_image(seed: str, megabytes: int) -> Image:
 
 
 @cache
-def _compress_files(size: int) -> tuple[bytes, "hashlib._Hash"]:
+def _compress_files(size: int) -> tuple[bytes, hashlib._Hash]:
     """Return the beginning of a tar in gzip, and the hash of its plain bytes. The files repeat in further folders."""
     files = [path for path in sorted(Path(sys.prefix, "lib").rglob("*")) if path.is_file()]
     compressed = io.BytesIO()

@@ -25,7 +25,7 @@ class Mirror(Protocol):
     def name(self) -> str: ...
 
     @property
-    def process(self) -> "subprocess.Popen[bytes]":
+    def process(self) -> subprocess.Popen[bytes]:
         """gunicorn's master of the latest start."""
 
     def start(self) -> None:

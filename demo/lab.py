@@ -47,7 +47,7 @@ class KeptNode:
         return self.node.name
 
     @property
-    def process(self) -> "subprocess.Popen[bytes]":
+    def process(self) -> subprocess.Popen[bytes]:
         return self.node.rykte.process.popen
 
     def start(self) -> None:
@@ -95,7 +95,7 @@ def find_sender_of_large_layer(puller: Node) -> str:
     """Return the name of a peer that is in the middle of a large layer for this node, or "" if there is none."""
     try:
         running_pulls = puller.rykte.api("pulls")["running"]
-    except (OSError, HTTPException, RuntimeError):  # the visitor has stopped its mirror
+    except OSError, HTTPException, RuntimeError:  # the visitor has stopped its mirror
         return ""
 
     for running_pull in running_pulls:

@@ -141,7 +141,7 @@ class KeptNode:
         return self.node.name
 
     @property
-    def process(self) -> "subprocess.Popen[bytes]":
+    def process(self) -> subprocess.Popen[bytes]:
         assert self.node.process is not None
         return self.node.process
 

@@ -135,7 +135,7 @@ class SwimEngine:
             self._notify(Notice("error", "gossip thread did not stop", (("waited_s", _STOP_TIMEOUT_S),)))
             self._reader.kill()
 
-    def _start_command(self, command: Callable[[Swim, object, float], None]) -> "AsyncResult[int]":
+    def _start_command(self, command: Callable[[Swim, object, float], None]) -> AsyncResult[int]:
         """Start a command on the protocol core. Return its future result, which is 0 if the thread ends first.
 
         The future is also the command's `token`, which comes back in `Finished`. If the thread hangs, it is never set.

@@ -10,11 +10,10 @@ import os
 import re
 import subprocess
 import tarfile
+from compression import zstd
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-
-from compression import zstd
 
 from lab.nodes.command import run
 

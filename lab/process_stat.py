@@ -20,7 +20,7 @@ class ProcessStat:
     ended_children_cpu_s: float
 
     @classmethod
-    def read(cls, pid: int) -> "ProcessStat":
+    def read(cls, pid: int) -> ProcessStat:
         """Raises `OSError` if the process has gone."""
         # The process's name is in brackets, and may itself contain spaces and brackets.
         fields_after_name = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()

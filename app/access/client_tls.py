@@ -38,8 +38,8 @@ _LOOPBACK_HOSTS = ("127.0.0.1", "::1", "localhost")
 class _KeyOwner(NamedTuple):
     """The subject or issuer of a certificate: a CA or a mirror."""
 
-    name: "x509.Name"
-    private_key: "ec.EllipticCurvePrivateKey"
+    name: x509.Name
+    private_key: ec.EllipticCurvePrivateKey
 
 
 def trusted_certificates(keys: Iterable[bytes], node_name: str | None = None) -> str:
@@ -56,7 +56,7 @@ def trusted_certificates(keys: Iterable[bytes], node_name: str | None = None) ->
 
 
 @lru_cache(maxsize=1)
-def server_context(keys: tuple[bytes, ...], node_name: str, hosts: frozenset[str]) -> "SSLContext":
+def server_context(keys: tuple[bytes, ...], node_name: str, hosts: frozenset[str]) -> SSLContext:
     """Return the settings for clients that have connected to loopback or to one of `hosts`. A new one takes 3 ms."""
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
     from gevent import ssl
@@ -78,7 +78,7 @@ def server_context(keys: tuple[bytes, ...], node_name: str, hosts: frozenset[str
     return context
 
 
-def client_context(trusted: str) -> "SSLContext":
+def client_context(trusted: str) -> SSLContext:
     """Return the settings with which our own commands know a mirror. `trusted` is from `trusted_certificates`."""
     from gevent import ssl
 
@@ -127,7 +127,7 @@ def _issue(subject: _KeyOwner, *, issuer: _KeyOwner, hosts: Collection[str] = ()
     return certificate.public_bytes(Encoding.PEM).decode()
 
 
-def _as_general_name(host: str) -> "x509.GeneralName":
+def _as_general_name(host: str) -> x509.GeneralName:
     from cryptography import x509
 
     try:

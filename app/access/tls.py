@@ -33,7 +33,7 @@ class Credentials(NamedTuple):
 
 
 @lru_cache(maxsize=_MAX_CONTEXTS)
-def context_for(key: bytes, *, is_server: bool) -> "SSLContext":
+def context_for(key: bytes, *, is_server: bool) -> SSLContext:
     """Return the settings for one side of the connections with this HTTP key. They are shared, so don't change them."""
     from gevent import ssl  # gunicorn's master imports this file, and its worker can't patch an `ssl` that is in use
 

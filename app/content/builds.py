@@ -69,7 +69,7 @@ def platform_in_config(content: bytes | None) -> str:
     """A missing or invalid config counts as one without a platform, and containerd will report it."""
     try:
         fields = msgspec.json.decode(content or b"", type=_ConfigFields)
-    except (ValueError, RecursionError, msgspec.DecodeError):
+    except ValueError, RecursionError, msgspec.DecodeError:
         return ANY_PLATFORM
     is_neutral = fields.architecture in _NEUTRAL_ARCHITECTURES
     return ANY_PLATFORM if is_neutral else platform_name(fields.os, fields.architecture)

@@ -50,7 +50,7 @@ class GrowthWatcher:
         #: number: the responses in `app/herd/parent.py` count themselves.
         self.waiting_responses = 0
 
-    def watch(self, path: str) -> "GrowingFile":
+    def watch(self, path: str) -> GrowingFile:
         """Start to watch a file. The caller must close the result. If the kernel refuses, the result polls instead."""
         try:
             watch_id = self._ensure_inotify().add_watch(path, _WATCHED_EVENTS)
@@ -73,7 +73,7 @@ class GrowthWatcher:
             for file in self._files_by_watch[own_file.watch_id]:
                 file.wake()
 
-    def release(self, file: "GrowingFile", watch_id: int) -> None:
+    def release(self, file: GrowingFile, watch_id: int) -> None:
         """Remove a caller's file from its watch, and end the watch with the last. `GrowingFile.close` calls this."""
         files = self._files_by_watch[watch_id]
         files.remove(file)

@@ -66,7 +66,7 @@ class Manifest:
     problem: str = ""
 
     @classmethod
-    def unusable(cls, weight: int, problem: str) -> "Manifest":
+    def unusable(cls, weight: int, problem: str) -> Manifest:
         """Stand in for content that is invalid or too large. It is an empty index, so callers find nothing in it."""
         return cls(media_type="", children=(), platforms=(), is_index=True, weight=weight, problem=problem)
 

@@ -148,7 +148,7 @@ def read_identity(status: int, headers: Message, now: float) -> Identity:
     """Return what a response says about its sender. `now` is in seconds since the epoch."""
     try:
         our_clock_ahead_s = now - parsedate_to_datetime(headers["Date"]).timestamp()
-    except (ValueError, OverflowError):  # the date is missing or invalid
+    except ValueError, OverflowError:  # the date is missing or invalid
         our_clock_ahead_s = None
 
     return Identity(

@@ -128,7 +128,7 @@ class Claims:
         own_zone = zone(self.directory.membership.local())
         return self.peers.health.rank(list(matches.values()), own_zone, self.rng)[:_MAX_ASKED_PEERS]
 
-    def _ask(self, peer: Member, macs: tuple[str, ...], replies: "Queue[Sequence[str]]") -> None:
+    def _ask(self, peer: Member, macs: tuple[str, ...], replies: Queue[Sequence[str]]) -> None:
         """Put the MACs that the peer confirms into `replies`. Those are none if it does not reply."""
         confirmed_macs: Sequence[str] = ()
         try:

@@ -161,7 +161,7 @@ class PublicImages:
         self._latest_check_by_repository[repository] = check
         check.rawlink(lambda _check: self._task.wake())
 
-    def _run_check(self, candidate: _Candidate, earlier_check: "gevent.Greenlet[..., None] | None") -> None:
+    def _run_check(self, candidate: _Candidate, earlier_check: gevent.Greenlet[..., None] | None) -> None:
         image = candidate.image
         retry_at = None
         try:

@@ -27,7 +27,7 @@ class FileSnapshot:
     link: str | None = None
 
     @classmethod
-    def owned_by_us(cls, content: bytes, mode: int) -> "FileSnapshot":
+    def owned_by_us(cls, content: bytes, mode: int) -> FileSnapshot:
         return cls(content, mode, os.geteuid(), os.getegid())
 
 
@@ -43,7 +43,7 @@ class FileSystem:
         """Return the file, or None if there is none. Raises OSError for a directory or device."""
         try:
             status = path.lstat()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
 
         if stat.S_ISLNK(status.st_mode):

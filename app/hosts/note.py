@@ -72,7 +72,7 @@ class BlockNote:
     @classmethod
     def describe(
         cls, original: FileSnapshot | None, text: bytes, *, is_restricted: bool, requested_name: str
-    ) -> "BlockNote":
+    ) -> BlockNote:
         """Return the note for a file that replaces `original`, and has `text` outside of its blocks."""
         if original is None:
             return cls(requested_name)
@@ -84,7 +84,7 @@ class BlockNote:
         return cls(requested_name, was, was_empty=not text, lacked_newline=lacked_newline)
 
     @classmethod
-    def parse(cls, blocks: bytes) -> "BlockNote":
+    def parse(cls, blocks: bytes) -> BlockNote:
         """Return the first note in the text of our blocks. Unknown words are ignored."""
         line = _NOTE_LINE.search(blocks)
         if line is None:

@@ -30,7 +30,7 @@ class Registry:
     server: str | None
 
     @classmethod
-    def parse(cls, text: str) -> "Registry":
+    def parse(cls, text: str) -> Registry:
         """Parse a URL, a host or `_default`. `text` and the message of a `ValueError` together form a sentence."""
         if text == DEFAULT:
             return cls(DEFAULT, server=None)
@@ -53,7 +53,7 @@ class Registry:
         return cls(host, server=f"{scheme}://{host}")
 
     @classmethod
-    def of_directory(cls, name: str) -> "Registry | None":
+    def of_directory(cls, name: str) -> Registry | None:
         """Return the registry for which containerd reads this directory, or None if the name is no registry's."""
         host = _NAME_WITH_PORT_IN_UNDERSCORES.sub(r"\1:\2", name)
         try:
@@ -91,7 +91,7 @@ def split_url(text: str) -> UrlParts:
     try:
         parts = urlsplit(text)
         parse_registry(parts.netloc)
-    except (InvalidName, ValueError):
+    except InvalidName, ValueError:
         raise ValueError("has no host that can be used: write http://HOST:PORT or https://HOST") from None
 
     if parts.scheme not in ("http", "https"):

@@ -18,7 +18,7 @@ class NoResponse(Exception):
     """There was no usable response. The text says why, and is printed after the server's name: `responds with …`."""
 
 
-def iter_limited_body(response: "requests.Response", limit: int) -> Iterator[bytes]:
+def iter_limited_body(response: requests.Response, limit: int) -> Iterator[bytes]:
     """Yield the body in pieces. Raises `NoResponse` if it has more than `limit` bytes."""
     received = 0
     for chunk in response.iter_content(_CHUNK_BYTES):

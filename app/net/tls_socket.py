@@ -271,7 +271,7 @@ def _call(operation: Callable[..., Any], *arguments: object, may_repeat: bool = 
     """Call a method of `TlsSocket.tls`. The only `SSLError`s that it raises are those that ask to wait."""
     try:
         return operation(*arguments)
-    except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+    except ssl.SSLWantReadError, ssl.SSLWantWriteError:
         raise
     except (ssl.SSLEOFError, ssl.SSLSyscallError, ssl.SSLZeroReturnError) as error:
         raise ConnectionResetError(errno.ECONNRESET, "closed the connection") from error

@@ -22,14 +22,14 @@ WRITTEN_FOR_HEADER = "Rykte-Written-For"
 class EntryPath(NamedTuple):
     """The path of a request, taken apart."""
 
-    entry: "Entry"
+    entry: Entry
     api_path: str  # the path without the entry's prefix
 
 
 class EntryUrl(NamedTuple):
     """The URL of a host in a hosts.toml, taken apart."""
 
-    entry: "Entry"
+    entry: Entry
     address: str  # the URL without the entry's path, so it is the same for all entries of one mirror
 
 

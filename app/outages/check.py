@@ -138,7 +138,7 @@ class RegistryChecker:
 
         return UNKNOWN if transfer is None else transfer.check_name(key, timeout_s, secret)
 
-    def _prepare_transfer(self, host: UpstreamHost, routes: Routes) -> "_HostTransfer | None":
+    def _prepare_transfer(self, host: UpstreamHost, routes: Routes) -> _HostTransfer | None:
         """Find out by a trial whether a transfer would ask this host as a pull does. Return None if it would not."""
         # A gateway may respond 502 to a request without the headers of containerd's configuration.
         if not routes.knows_headers:

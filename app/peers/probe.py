@@ -40,7 +40,7 @@ class Hit:
     load: int = 0
     tag_state: TagState = NO_TAG_STATE
 
-    def after(self, seconds: float) -> "Hit":
+    def after(self, seconds: float) -> Hit:
         """Return what the peer would say this much later."""
         tag_state = self.tag_state._replace(outdated_s=older(self.tag_state.outdated_s, seconds))
         return replace(self, age_s=older(self.age_s, seconds), tag_state=tag_state)

@@ -208,7 +208,7 @@ class Kubectl:
             return _FinishedCall(process.returncode != 0, stdout.read(), stderr_text)
 
     def _relay_until_exit(
-        self, process: "subprocess.Popen[bytes]", messages: TextIO, hidden: re.Pattern[str] | None
+        self, process: subprocess.Popen[bytes], messages: TextIO, hidden: re.Pattern[str] | None
     ) -> str:
         """Print the messages as they arrive, and return them all."""
         deadline = time.monotonic() + self.timeout_s

@@ -219,6 +219,6 @@ def _read_exclusion_reason(response: requests.Response) -> str:
         body = b"".join(iter_limited_body(response, MAX_MANIFEST_BYTES))
         (error,) = json.loads(body)["errors"]
         _, _, reason = error["detail"].partition(": ")
-    except (LookupError, TypeError, ValueError, AttributeError):  # the body has another form than a mirror's error
+    except LookupError, TypeError, ValueError, AttributeError:  # the body has another form than a mirror's error
         return ""
     return printable(reason)

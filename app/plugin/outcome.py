@@ -33,7 +33,7 @@ class ExitCode(IntEnum):
     NO_ANSWER = 3
 
     @classmethod
-    def of(cls, *, has_fault: bool = False, is_incomplete: bool = False) -> "ExitCode":
+    def of(cls, *, has_fault: bool = False, is_incomplete: bool = False) -> ExitCode:
         """Return the code for a result. A fault counts even if some nodes have not responded."""
         if has_fault:
             return cls.FAULT

@@ -69,7 +69,7 @@ class Table:
     columns: Sequence[Column]
     rows: Sequence[Sequence[Cell]]
 
-    def without_column(self, column: Column) -> "Table":
+    def without_column(self, column: Column) -> Table:
         index = self.columns.index(column)
         columns = [*self.columns[:index], *self.columns[index + 1 :]]
         return Table(columns, [[*row[:index], *row[index + 1 :]] for row in self.rows])

@@ -51,7 +51,7 @@ class Tunnel:
     known_mirrors: FoundMirrors | None = None
     #: After `open`, even if that has reached no mirror: the pods of the installation, on all nodes.
     mirror_pods: list[Pod] = field(default_factory=list, init=False)
-    _process: "subprocess.Popen[bytes] | None" = field(default=None, init=False)
+    _process: subprocess.Popen[bytes] | None = field(default=None, init=False)
     _cleanup: ExitStack = field(default_factory=ExitStack, init=False)
 
     def open(self) -> str:
@@ -65,7 +65,7 @@ class Tunnel:
         """End kubectl. May be called twice."""
         self._cleanup.close()
 
-    def to_one_of(self, nodes: Collection[str]) -> "Tunnel":
+    def to_one_of(self, nodes: Collection[str]) -> Tunnel:
         """Return another tunnel, to a mirror on one of these nodes. Call `open` first. Raises `KubectlError`."""
         names = set(nodes)
         pods = [pod for pod in self.mirror_pods if pod.node in names and pod.is_ready]
@@ -133,7 +133,7 @@ class Tunnel:
 
         self.local_port = self._wait_for_port(process, log_path, pod)
 
-    def _wait_for_port(self, process: "subprocess.Popen[bytes]", log_path: Path, pod: Pod) -> int:
+    def _wait_for_port(self, process: subprocess.Popen[bytes], log_path: Path, pod: Pod) -> int:
         """Return the local port as soon as kubectl's log names it."""
         deadline = time.monotonic() + self.timeout_s
         while True:

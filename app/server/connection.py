@@ -217,7 +217,7 @@ class Connection:
         """Return the request that begins with these bytes, or None if the client has left or has got an error."""
         try:
             return self._parse_request(parser, first_bytes)
-        except (StopIteration, errors.NoMoreData):  # the connection has ended in the middle of the head
+        except StopIteration, errors.NoMoreData:  # the connection has ended in the middle of the head
             return None
         except gevent.Timeout:
             self._send_error("408 Request Timeout")
@@ -260,7 +260,7 @@ class Connection:
             return False
         return not writer.ends_connection
 
-    def _run_app(self, environ: dict[str, Any], writer: "ResponseWriter") -> None:
+    def _run_app(self, environ: dict[str, Any], writer: ResponseWriter) -> None:
         self._latest_environ = environ
         environ["wsgi.url_scheme"] = "https" if isinstance(self.client_socket, TlsSocket) else "http"
         if self._peer_key is not None:

@@ -78,7 +78,7 @@ def parse_plain_head(received: bytes, base: Mapping[str, Any]) -> dict[str, Any]
     parser = HttpRequestParser(SimpleNamespace(on_url=targets.append, on_header=lambda *field: fields.append(field)))
     try:
         parser.feed_data(received)
-    except (HttpParserError, HttpParserUpgrade):
+    except HttpParserError, HttpParserUpgrade:
         return None
 
     # httptools also takes other protocols, and further spaces. gunicorn decodes a path, and cuts off a fragment.

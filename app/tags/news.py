@@ -46,7 +46,7 @@ class Subject(NamedTuple):
     platform: int  # `platform_id`. A registry confirms a tag for all platforms, and an import for those that it has.
 
     @classmethod
-    def of_early_news(cls, tag: int) -> "Subject":
+    def of_early_news(cls, tag: int) -> Subject:
         return cls(tag, platform_id(_UNSTORED))
 
     @property

@@ -85,7 +85,7 @@ class _LineHandler(logging.Handler):
         # If the arguments don't fit the format, we show both as they are. The library that logs expects no error.
         try:
             record.getMessage()
-        except (TypeError, ValueError, KeyError):
+        except TypeError, ValueError, KeyError:
             record.msg = f"{record.msg} {record.args!r}"
             record.args = ()
 

@@ -83,7 +83,7 @@ def _run_case(name: str, case: Case, releases: Sequence[Release], *, rounds: int
     return runner.failures
 
 
-def _measure_rows_without_mirrors(runner: "_CaseRunner", case: Case, optional_rows: Sequence[str]) -> None:
+def _measure_rows_without_mirrors(runner: _CaseRunner, case: Case, optional_rows: Sequence[str]) -> None:
     # A single node with the same images and links, but without the case's faults and earlier content.
     alone = Case(
         nodes=1,

@@ -110,7 +110,7 @@ class Case:
     def needs_first_node_as_root(self) -> bool:
         return self.start_s is _first_node_becomes_root
 
-    def scaled(self, divisor: int) -> "Case":
+    def scaled(self, divisor: int) -> Case:
         """Return this case with slower links, and with smaller layers except for the small image."""
         images = [sizes if sizes is _SMALL_IMAGE else [size / divisor for size in sizes] for sizes in self.images]
         base = [size / divisor for size in self.base_layers_mb]

@@ -146,7 +146,7 @@ class Client:
             connection.shake_hands(context_for(key, is_server=False), server_name(key, host_port(*self._mirror)))
         except TimeoutError:
             pass  # if the mirror's response has arrived meanwhile, the first write completes the handshake
-        except (ConnectionResetError, BrokenPipeError):
+        except ConnectionResetError, BrokenPipeError:
             return False
         return True
 

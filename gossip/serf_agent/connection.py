@@ -135,7 +135,7 @@ class AgentConnection:
         self._reader.kill()
         self._socket.close()
 
-    def _send(self, command: str, body: Mapping[str, Any] | None) -> "AsyncResult[AgentReply]":
+    def _send(self, command: str, body: Mapping[str, Any] | None) -> AsyncResult[AgentReply]:
         reply: AsyncResult[AgentReply] = AsyncResult()
         with self._writing:
             if self.ended.is_set():

@@ -58,7 +58,7 @@ class ClusterKey:
         return base64.b64encode(self.secret).decode()
 
     @cached_property
-    def cipher(self) -> "AESGCM":
+    def cipher(self) -> AESGCM:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
         return AESGCM(self.secret)

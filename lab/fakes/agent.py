@@ -40,7 +40,7 @@ class FakeAgents:
         #: The agents by their hosts.
         self.running: dict[str, FakeAgent] = {}
 
-    def agent(self, name: str, host: str, **more: Any) -> "FakeAgent":
+    def agent(self, name: str, host: str, **more: Any) -> FakeAgent:
         """Return a new agent that listens on its RPC port."""
         return FakeAgent(self, name, host, **more)
 
@@ -169,7 +169,7 @@ class FakeAgent:
 
     # -- the agent --
 
-    def _others(self) -> "list[FakeAgent]":
+    def _others(self) -> list[FakeAgent]:
         """Return the other running agents of its cluster."""
         return [agent for agent in self._network.running.values() if agent is not self and agent.knows(self.name)]
 
@@ -262,7 +262,7 @@ class FakeAgent:
         failed = len(body["Existing"]) - reached
         session.reply(seq, {"Num": reached}, error=f"{failed} nodes don't answer" if failed else "")
 
-    def _meet(self, peer: "FakeAgent") -> None:
+    def _meet(self, peer: FakeAgent) -> None:
         """Merge the clusters of two agents."""
         mine = [self, *self._others()]
         theirs = [peer, *peer._others()]

@@ -34,11 +34,11 @@ class FakeCluster:
         #: All broadcasts so far, as (sender, topic, payload).
         self.broadcasts: list[tuple[str, str, bytes]] = []
 
-    def node(self, name: str, tags: Mapping[str, str] | None = None, *, host: str = "") -> "FakeMembership":
+    def node(self, name: str, tags: Mapping[str, str] | None = None, *, host: str = "") -> FakeMembership:
         """Return a node that has not been started."""
         return FakeMembership(self, name, host or f"10.0.0.{next(self._host_numbers)}", dict(tags or {}))
 
-    def started(self, name: str, tags: Mapping[str, str], listener: MembershipListener) -> "FakeMembership":
+    def started(self, name: str, tags: Mapping[str, str], listener: MembershipListener) -> FakeMembership:
         """Return a node that runs and has joined all running nodes."""
         node = self.node(name, tags)
         node.start(listener)
@@ -47,19 +47,19 @@ class FakeCluster:
 
     # -- for `FakeMembership` --
 
-    def at(self, address: tuple[str, int]) -> "FakeMembership | None":
+    def at(self, address: tuple[str, int]) -> FakeMembership | None:
         """Return the node that runs at this address."""
         return self._running.get(address)
 
-    def attach(self, node: "FakeMembership") -> None:
+    def attach(self, node: FakeMembership) -> None:
         if node.address in self._running:
             raise Unreachable(f"{node.address[0]}:{node.address[1]} is taken by {self._running[node.address].name}")
         self._running[node.address] = node
 
-    def detach(self, node: "FakeMembership") -> None:
+    def detach(self, node: FakeMembership) -> None:
         self._running.pop(node.address, None)
 
-    def others(self, node: "FakeMembership") -> "list[FakeMembership]":
+    def others(self, node: FakeMembership) -> list[FakeMembership]:
         """Return the other running nodes that `node` knows, unless it takes them to have left or failed."""
         present = [member.name for member in node.members() if not member.state.absent]
         return [other for other in self._running.values() if other is not node and other.name in present]
@@ -173,7 +173,7 @@ class FakeMembership:
 
     # -- how nodes learn of each other --
 
-    def _meet(self, peer: "FakeMembership") -> None:
+    def _meet(self, peer: FakeMembership) -> None:
         """Let two nodes and everyone they know see each other."""
         mine = [self, *self._cluster.others(self)]
         theirs = [peer, *self._cluster.others(peer)]

@@ -80,7 +80,7 @@ class FakePeer:
         #: Its entry in the gossip's list of members, by which the code under test finds it.
         self.member = Member(name, "127.0.0.1", 7946, MemberState.ALIVE, tags)
 
-    def __enter__(self) -> "FakePeer":
+    def __enter__(self) -> FakePeer:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -168,7 +168,7 @@ class Cluster:
             raise CommandFailed(f"{' '.join(command)}: exit {process.returncode}: {errors}{output}")
         return output
 
-    def start(self, *command: str, **popen_arguments: Any) -> "subprocess.Popen[str]":
+    def start(self, *command: str, **popen_arguments: Any) -> subprocess.Popen[str]:
         """Start a command, with a pipe for its standard output."""
         home = self.directory / "home"
         program_directories = [program("helm").parent, program("kubectl").parent, Path(sys.executable).parent]

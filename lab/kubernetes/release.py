@@ -290,7 +290,7 @@ class Release:
         """Return the addresses of the live members, by their node. Empty if this node's mirror does not respond."""
         try:
             members = self.ask_mirror(node, "members")["members"]
-        except (CommandFailed, LookupError):
+        except CommandFailed, LookupError:
             return {}
 
         addresses: dict[str, set[str]] = {}

@@ -55,10 +55,10 @@ class LoopbackNode:
     key_file: Path | None = None
     #: The interpreter of the mirror. Benchmarks take the image's, since speed and memory depend on it.
     python: Path = _OWN_PYTHON
-    process: "subprocess.Popen[bytes] | None" = field(default=None, repr=False)
+    process: subprocess.Popen[bytes] | None = field(default=None, repr=False)
 
     @classmethod
-    def make(cls, number: int, root: Path, host: str = "", *, python: Path = _OWN_PYTHON) -> "LoopbackNode":
+    def make(cls, number: int, root: Path, host: str = "", *, python: Path = _OWN_PYTHON) -> LoopbackNode:
         """Create a node at `host` (default: 127.0.0.<number>) with its files below `root`.
 
         It uses the default ports, or the next free ones. If several nodes share a `host`, each number has ten ports of
@@ -89,7 +89,7 @@ class LoopbackNode:
         """The `Authorization` header that the node's containerd would send. Empty for an open node."""
         return "" if self.key_file is None else bearer_header(read_http_keys(self.key_file)[0])
 
-    def command(self, seed: "LoopbackNode | None") -> list[str]:
+    def command(self, seed: LoopbackNode | None) -> list[str]:
         """Return the command line. `seed` is the node to join, or None for a single node."""
         command = [str(self.python), "-m", "app", "serve", "--node-name", self.name, "--advertise-addr", self.host]
         command += ["--registry-addr", host_port(self.host, self.registry_port)]
@@ -110,7 +110,7 @@ class LoopbackNode:
             command += ["--bootstrap", "static", "--bootstrap-peers", host_port(seed.host, seed.gossip_port)]
         return [*command, *self.options]
 
-    def start(self, seed: "LoopbackNode | None" = None) -> None:
+    def start(self, seed: LoopbackNode | None = None) -> None:
         """Start the process, without waiting for it."""
         with self.log.open("wb") as log:
             self.process = subprocess.Popen(self.command(seed), stdout=log, stderr=subprocess.STDOUT)

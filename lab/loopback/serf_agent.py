@@ -187,7 +187,7 @@ class SerfAgent(MemberlistLog):
     def _path(self, name: str) -> Path:
         return Path(self._folder.name) / name
 
-    def _run_command(self, command: str, *arguments: str) -> "subprocess.CompletedProcess[str]":
+    def _run_command(self, command: str, *arguments: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
             [self._binary, command, *self._rpc_options, *arguments],
             capture_output=True,

@@ -116,7 +116,7 @@ class Image:
     layers: tuple[Layer, ...]
 
     @classmethod
-    def of(cls, seed: str, *layer_sizes: int) -> "Image":
+    def of(cls, seed: str, *layer_sizes: int) -> Image:
         """Return an image with a file of each size in a layer. Images with different seeds share no content."""
         return cls(tuple(Layer(f"{seed}-{number}", size) for number, size in enumerate(layer_sizes)))
 

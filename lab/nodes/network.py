@@ -57,7 +57,7 @@ class Switch:
         _run_ip_commands(switch._namespace, "link add bridge type bridge", "link set bridge up")
         return switch
 
-    def plug_in(self, label: str, address: str) -> "Namespace":
+    def plug_in(self, label: str, address: str) -> Namespace:
         """Create a namespace with the interface `eth0` and this address."""
         self._port_count += 1
         port = f"port{self._port_count}"

@@ -37,7 +37,7 @@ class Process:
         self._popen: subprocess.Popen[bytes] | None = None
 
     @property
-    def popen(self) -> "subprocess.Popen[bytes]":
+    def popen(self) -> subprocess.Popen[bytes]:
         """The latest start. Raises `RuntimeError` before `start`, and after `stop` or `kill`."""
         if self._popen is None:
             raise RuntimeError(f"{self.command[0]} is not started")

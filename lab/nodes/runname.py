@@ -40,7 +40,7 @@ class RunName:
 def _start_ticks_of(pid: int) -> int | None:
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     # The command's name is in brackets and can contain any character. The start time is the 20th field after it.
     return int(stat.rpartition(")")[2].split()[19])

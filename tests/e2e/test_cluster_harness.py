@@ -45,7 +45,7 @@ with Cluster([]) as cluster:
 
 
 class OtherRun(NamedTuple):
-    process: "subprocess.Popen[str]"
+    process: subprocess.Popen[str]
     cluster_name: RunName
 
 

@@ -349,7 +349,7 @@ class NodePool:
         self._account = server.create_account("pool", "untaint", *rules, cluster_wide=True)
 
     @contextmanager
-    def running_remover(self, *, timeout_s: int) -> Iterator["subprocess.Popen[bytes]"]:
+    def running_remover(self, *, timeout_s: int) -> Iterator[subprocess.Popen[bytes]]:
         """Run `rykte untaint` with the files and variables of a pod. It waits `timeout_s` for a node's mirror."""
         url = urlsplit(self._server.url)
         environment = os.environ | {

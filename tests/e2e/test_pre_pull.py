@@ -98,7 +98,7 @@ class PrePullCommand:
         # A shell lets the programs that it starts in the background ignore SIGINT, and `env` undoes that.
         self._command = ["env", "--default-signal", "kubectl", "rykte", "pre-pull", f"--kubeconfig={kubeconfig}"]
 
-    def start(self, *arguments: str, stderr: int | None = None) -> "Popen[str]":
+    def start(self, *arguments: str, stderr: int | None = None) -> Popen[str]:
         return self._cluster.start(*self._command, *arguments, stderr=stderr)
 
     def run(self, *arguments: str) -> str:

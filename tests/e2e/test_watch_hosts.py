@@ -50,7 +50,7 @@ def prefix_to_run_as(container: dict[str, Any]) -> list[str]:
 
 
 @contextmanager
-def running_watch_hosts(directory: Path) -> Iterator["subprocess.Popen[bytes]"]:
+def running_watch_hosts(directory: Path) -> Iterator[subprocess.Popen[bytes]]:
     """Run the container, with certs.d and all its other files in this directory. Yields the process of `unshare`."""
     (container,) = (item for item in pod_spec_of("rykte")["containers"] if item["name"] == "watch-hosts")
     (directory / "keys").write_text(new_key())
@@ -74,7 +74,7 @@ def running_watch_hosts(directory: Path) -> Iterator["subprocess.Popen[bytes]"]:
             unshare.kill()
 
 
-def signal_process_1(unshare: "subprocess.Popen[bytes]", signal_number: signal.Signals) -> None:
+def signal_process_1(unshare: subprocess.Popen[bytes], signal_number: signal.Signals) -> None:
     only_child = Path(f"/proc/{unshare.pid}/task/{unshare.pid}/children").read_text()
     os.kill(int(only_child), signal_number)
 

@@ -197,7 +197,7 @@ def fuzz_report(data: bytes) -> None:
     report_type = next((each for field, each in types_by_field.items() if field in data), reports.StateReport)
     try:
         report = read_document(data, report_type)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return
 
     entries = [ReportEntry(fake_mirror(number).member, report) for number in range(2)]

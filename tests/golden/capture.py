@@ -138,14 +138,14 @@ def agent_host(number: int) -> str:
     return f"127.0.9.{number}"
 
 
-def tell_agent(number: int, command: str, *arguments: str) -> "subprocess.CompletedProcess[bytes]":
+def tell_agent(number: int, command: str, *arguments: str) -> subprocess.CompletedProcess[bytes]:
     """Run a command of `serf` for this agent. A failure raises nothing here, but the wait for its message runs out."""
     return subprocess.run(
         ["serf", command, f"-rpc-addr={agent_host(number)}:{RPC_PORT}", *arguments], capture_output=True
     )
 
 
-def start_agent(number: int, key: str) -> "subprocess.Popen[bytes]":
+def start_agent(number: int, key: str) -> subprocess.Popen[bytes]:
     host = agent_host(number)
     options = [f"-node=stock{number}", f"-bind={host}:{GOSSIP_PORT}", f"-rpc-addr={host}:{RPC_PORT}", "-tag=role=web"]
     if key:

@@ -40,7 +40,7 @@ _RIGHT_LOGIN = f"Basic {base64.b64encode(LOGIN.encode()).decode()}"
 
 
 @contextmanager
-def behind_front_door(lab: "Lab") -> Iterator[Callable[[Plan], None]]:
+def behind_front_door(lab: Lab) -> Iterator[Callable[[Plan], None]]:
     """Lead the nodes' new connections to the registry through the proxy. Yield a function that sets its plan."""
     namespace = lab.upstream.namespace
     plan_file = lab.directory / "front-door.json"

@@ -48,7 +48,7 @@ class _Request:
     has_client_certificate: bool
     trusted: frozenset[str] = frozenset()
 
-    def stands_in_for(self, other: "_Request") -> bool:
+    def stands_in_for(self, other: _Request) -> bool:
         """Return whether this goes to the same place, with at least the same options."""
         is_same_place = self.host == other.host and self.path == other.path
         lacks_certificate = other.has_client_certificate and not self.has_client_certificate

@@ -23,7 +23,7 @@ class Machine:
 
     def __init__(
         self,
-        net: "Network",
+        net: Network,
         name: str,
         images: dict[str, TestImage],
         *options: str,

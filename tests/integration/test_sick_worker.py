@@ -163,7 +163,7 @@ class SickMirror:
         wait_until_dead(self.signal_worker(signal.SIGKILL))
         self.wait_until_serving()
 
-    def run_doctor(self) -> "subprocess.CompletedProcess[str]":
+    def run_doctor(self) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-m", "app", "doctor", "--api", self.node.metrics]
         return subprocess.run(command, capture_output=True, text=True, check=False)
 

@@ -114,7 +114,7 @@ class Step(NamedTuple):
     body: bytes
 
     @classmethod
-    def of(cls, request: Received) -> "Step":
+    def of(cls, request: Received) -> Step:
         service = "token service" if request.path.startswith("/token") else "registry"
         return cls(request.method, service, request.headers.get("HTTP_AUTHORIZATION", ""), request.body)
 

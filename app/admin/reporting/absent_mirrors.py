@@ -143,7 +143,7 @@ class AbsentMirrors:
                 body = self.post(peer, f"{PREFIX}/{REPORT_NAME}", b"{}", _MAX_LIST_BYTES, _REQUEST_TIMEOUT_S)
                 self._learn(read_document(body, AbsentList))
                 break
-            except (PeerError, ValueError, RecursionError):
+            except PeerError, ValueError, RecursionError:
                 continue
         return next(islice(_REQUEST_INTERVALS_S, self._request_count - 1, None), None)
 

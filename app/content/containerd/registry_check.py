@@ -151,7 +151,7 @@ def _pack(kind: str, message: Message) -> Packed:
     return Packed(type_url=f"containerd.{kind}", value=message.SerializeToString())
 
 
-def _send_secret(secret: PullSecret, requests: Iterable[Packed], responses: "Queue[Packed | None]") -> None:
+def _send_secret(secret: PullSecret, requests: Iterable[Packed], responses: Queue[Packed | None]) -> None:
     """Respond to each of containerd's requests on an auth stream with the secret, until the stream ends."""
     if secret.identity_token:
         login = pb.AuthResponse(auth_type=_AUTH_TYPE_REFRESH, secret=secret.identity_token)

@@ -25,7 +25,7 @@ _LIST_TIMEOUT_S = 30.0
 class DaemonSetReader:
     """Reads one DaemonSet and its pods. All methods raise `ApiError`."""
 
-    kubernetes: "KubernetesApi"
+    kubernetes: KubernetesApi
     namespace: str
     name: str
 

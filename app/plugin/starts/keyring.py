@@ -39,7 +39,7 @@ def read_logins(secret: Secret) -> list[Login]:
     """Return the logins of a Secret. One of another type has none, and neither has one that the kubelet can't parse."""
     try:
         return list(_parse(secret))
-    except (ValueError, TypeError, AttributeError, RecursionError):  # their texts could quote the secret
+    except ValueError, TypeError, AttributeError, RecursionError:  # their texts could quote the secret
         return []
 
 

@@ -64,7 +64,7 @@ class RealCluster:
         ]
         self._clean_up = ExitStack()
 
-    def __enter__(self) -> "RealCluster":
+    def __enter__(self) -> RealCluster:
         first = self._nodes[0]
         for agent in self._agents_of_mirrors:
             self._clean_up.enter_context(agent)

@@ -65,7 +65,7 @@ class Simulation(VirtualClock):
         settings: Settings = LAN,
         notify: Callable[[Notice], None] = lambda _notice: None,
         keyring: Keyring | None = None,
-    ) -> "SimulatedMembership":
+    ) -> SimulatedMembership:
         """Return a node that has not been started. Without `host`, it gets a free address."""
         local = LocalNode(name, host or self._next_host(), port, dict(tags or {}))
         return SimulatedMembership(self, local, settings, notify, keyring)

@@ -34,10 +34,10 @@ class Blob:
     size: int
     tail: bytes
     #: The manifests of an index in the order of `PLATFORMS`, or the config and the layers of a manifest.
-    children: Sequence["Blob"] = ()
+    children: Sequence[Blob] = ()
 
     @classmethod
-    def of(cls, media_type: str, tail: bytes, size: int = 0, children: Sequence["Blob"] = ()) -> "Blob":
+    def of(cls, media_type: str, tail: bytes, size: int = 0, children: Sequence[Blob] = ()) -> Blob:
         """Return the blob that has zeros before `tail`, up to `size`. A JSON document is all tail."""
         assert len(tail) <= TAIL_BYTES, "the image has too many layers"
         size = max(size, len(tail))
@@ -68,7 +68,7 @@ class Blob:
     def descriptor(self) -> dict[str, object]:
         return {"mediaType": self.media_type, "digest": self.digest, "size": self.size}
 
-    def walk(self) -> Iterator["Blob"]:
+    def walk(self) -> Iterator[Blob]:
         """Yield this blob, and all blobs that it lists directly or indirectly."""
         yield self
         for child in self.children:
@@ -106,7 +106,7 @@ def _build_document(media_type: str, *, children: Sequence[Blob], fields: dict[s
     return Blob.of(media_type, tail=text.encode(), children=children)
 
 
-def _hash_of_zeros(count: int) -> "hashlib._Hash":
+def _hash_of_zeros(count: int) -> hashlib._Hash:
     """Return the state of SHA-256 after this many zeros. It starts from the cached state of the last whole MiB."""
     while len(_HASHES_OF_ZEROS) <= count // _MIB:
         _HASHES_OF_ZEROS.append(_HASHES_OF_ZEROS[-1].copy())

@@ -48,7 +48,7 @@ class Channel:
 
     containerd: Containerd
     #: The open streams on which a transfer can ask for a pull secret, by their names.
-    _streams: dict[str, "_AuthStream"] = field(default_factory=dict)
+    _streams: dict[str, _AuthStream] = field(default_factory=dict)
 
     def unary_unary(self, method: str, **_: object) -> Callable[..., Any]:
         """Return the function that calls a method, such as "/containerd.services.images.v1.Images/List"."""
@@ -68,7 +68,7 @@ class Channel:
     def close(self) -> None:
         pass
 
-    def stream_stream(self, *_: object) -> Callable[..., "_AuthStream"]:
+    def stream_stream(self, *_: object) -> Callable[..., _AuthStream]:
         return lambda messages, **_: _AuthStream(messages, self._streams)
 
     def _prepare_check(self, request: pb.CriPullRequest | pb.TransferRequest) -> Callable[[], str]:
@@ -189,7 +189,7 @@ def _secret_of(user: str, password: str) -> Secret:
 class _AuthStream:
     """The stream on which a transfer asks the mirror for its secret. It is in `streams` until it is cancelled."""
 
-    def __init__(self, messages: Iterator[Packed], streams: dict[str, "_AuthStream"]) -> None:
+    def __init__(self, messages: Iterator[Packed], streams: dict[str, _AuthStream]) -> None:
         self._messages = messages
         self._streams = streams
         self._name = StringValue.FromString(next(messages).value).value

@@ -51,7 +51,7 @@ class Process:
     #: False while it is frozen, and after it was killed.
     is_running: bool = True
     #: The callbacks that became due while it did not run.
-    postponed: list[tuple["Watcher", int]] = field(default_factory=list)
+    postponed: list[tuple[Watcher, int]] = field(default_factory=list)
     #: Its open sockets, as an ordered set. The kernel closes them when the process is killed.
     sockets: dict[Any, None] = field(default_factory=dict)
 
@@ -138,7 +138,7 @@ class Watcher:
     def close(self) -> None:
         self.stop()
 
-    def __enter__(self) -> "Watcher":
+    def __enter__(self) -> Watcher:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -44,7 +44,7 @@ class ModelEngine:
     #: Set by `start`.
     _listener: MembershipListener
 
-    def __init__(self, engines: dict[str, "ModelEngine"], node: LocalNode, rng: Random) -> None:
+    def __init__(self, engines: dict[str, ModelEngine], node: LocalNode, rng: Random) -> None:
         self.alive = False
         self._engines = engines
         self._name = node.name
@@ -105,19 +105,19 @@ class ModelEngine:
 
     # -- how news spread --
 
-    def _reachable_peers(self) -> list["ModelEngine"]:
+    def _reachable_peers(self) -> list[ModelEngine]:
         running = [
             peer for peer in self._engines.values() if peer is not self and peer.alive and peer._process.is_running
         ]
         return [peer for peer in running if self._process.machine.reaches(peer._process.machine)]
 
-    def _spread(self, deliver_to: Callable[["ModelEngine"], None]) -> None:
+    def _spread(self, deliver_to: Callable[[ModelEngine], None]) -> None:
         """Call `deliver_to` with each reachable peer, in that peer's process and after a random delay."""
         for peer in self._reachable_peers():
             delay_s = self._rng.uniform(_MIN_NEWS_DELAY_S, _MAX_NEWS_DELAY_S)
             peer._process.call_later(delay_s, deliver_to, peer)
 
-    def _catch_up(self, contact: "ModelEngine") -> None:
+    def _catch_up(self, contact: ModelEngine) -> None:
         """Learn the members that were new to the contact. Two that start at once would otherwise miss each other."""
         if contact in self._reachable_peers():
             for member in contact.members():

@@ -28,7 +28,7 @@ class SharedInotify:
         self.view_by_watch: dict[int, InotifyView] = {}
         self._wait_for_events()
 
-    def open_view(self) -> "InotifyView":
+    def open_view(self) -> InotifyView:
         """Replaces the product's `open_inotify`."""
         return InotifyView(self)
 

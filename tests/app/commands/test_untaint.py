@@ -74,7 +74,7 @@ class ListOnlyServer:
 
 
 @contextmanager
-def _run_untaint(api: KubernetesApi, *, watch_timeout_s: float = 600) -> Iterator["subprocess.Popen[str]"]:
+def _run_untaint(api: KubernetesApi, *, watch_timeout_s: float = 600) -> Iterator[subprocess.Popen[str]]:
     """Run the program against the server of `api`. It gives up after `watch_timeout_s` without a working watch."""
     command = [sys.executable, "-u", "-c", UNTAINT_PROGRAM, api.server, str(api.account), str(watch_timeout_s)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
@@ -148,7 +148,7 @@ def test_the_command_tries_again_after_the_html_page_of_a_load_balancer(
         assert server.wait_for_patch(timeout_s=TIMEOUT_S), "no patch has arrived, although the server is up now"
 
 
-def _read_log_of_listings(process: "subprocess.Popen[str]", *, count: int) -> str:
+def _read_log_of_listings(process: subprocess.Popen[str], *, count: int) -> str:
     """Each listing logs "watching the cluster". Return the log up to `count` such lines, or up to the first warning."""
     log = ""
     while log.count("watching the cluster") < count:

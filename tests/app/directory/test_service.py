@@ -40,7 +40,7 @@ EMPTY_COMPARISON = encode_compare({}, sender=bytes(8))
 class Node:
     """A member of the fake gossip, with its service."""
 
-    def __init__(self, cluster: "Cluster", name: str) -> None:
+    def __init__(self, cluster: Cluster, name: str) -> None:
         self.name = name
         self.membership: FakeMembership = cluster.gossip.node(name, MIRROR_TAGS)
         self.metrics = Metrics()

@@ -150,7 +150,7 @@ class GrantingCluster:
         hosts_toml: str = PLAIN_HOSTS_TOML,
         containerd_major: int = 2,
         password: str | None = "",
-    ) -> "GrantingNode":
+    ) -> GrantingNode:
         """Add a node whose mirror runs, but does not check for public images yet. A `pool` of None is unknown."""
         node = GrantingNode(self, Access(keys, self.wall_clock), admission or make_admission())
         node.hosts_toml = hosts_toml

@@ -68,7 +68,7 @@ class NullListener:
 class Node:
     """One node, which sends its own messages with `client`, and answers those of other nodes with `server`."""
 
-    def __init__(self, membership: Membership, peers: "FakePeers", clock: Callable[[], float]) -> None:
+    def __init__(self, membership: Membership, peers: FakePeers, clock: Callable[[], float]) -> None:
         self.membership = membership
         #: What this node says if a coordinator asks whether it will download a blob as the root.
         self.reply_as_root = RootQueryReply(is_pulled=False)

@@ -142,7 +142,7 @@ def _settings_by_directory(certs: Path) -> dict[str, object]:
         try:
             settings = tomllib.loads((directory / "hosts.toml").read_text())
             found[directory.name] = settings, list(settings.get("host", ()))
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             found[directory.name] = None
     return found
 

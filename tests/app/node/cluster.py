@@ -66,7 +66,7 @@ class RunningNode:
     def read_metric(self, name: str, **labels: str) -> float:
         return self.node.metrics.registry.get_sample_value(name, labels) or 0.0
 
-    def state_of(self, other: "RunningNode") -> MemberState | None:
+    def state_of(self, other: RunningNode) -> MemberState | None:
         """Return whether this node takes `other` for alive, failed and so on, or None if `other` is unknown."""
         states = {member.name: member.state for member in self.node.membership.members()}
         return states.get(other.gossip_name)

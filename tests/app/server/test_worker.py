@@ -38,7 +38,7 @@ class RunningWorker:
     worker: Worker
     service: FakeService
     #: Executes `worker.run`.
-    greenlet: "gevent.Greenlet[[], Any]"
+    greenlet: gevent.Greenlet[[], Any]
 
     def send_sigterm(self) -> None:
         self.worker.handle_exit(signal.SIGTERM, None)

@@ -39,7 +39,7 @@ class Node:
 
     cluster_size = 1  # so that a broadcast has no random delay
 
-    def __init__(self, cluster: "Cluster", admission: Admission) -> None:
+    def __init__(self, cluster: Cluster, admission: Admission) -> None:
         self.cluster = cluster
         self.admission = admission
         self.name = f"node-{len(cluster.nodes)}"
@@ -91,7 +91,7 @@ class Node:
         self._store(image)
         self._report_change()
 
-    def copy(self, image: TestImage, *, source: "Node", restarts_meanwhile: bool = False) -> None:
+    def copy(self, image: TestImage, *, source: Node, restarts_meanwhile: bool = False) -> None:
         self.imports.record_resolution(TAG, image.digest)
         self.confirmations.record_confirmation(TAG, image.digest, source.age_s)
         if restarts_meanwhile:
@@ -164,7 +164,7 @@ class Node:
         for peer in self._peers():
             peer.moves.receive(topic, payload)
 
-    def _peers(self) -> list["Node"]:
+    def _peers(self) -> list[Node]:
         return [node for node in self.cluster.nodes if node is not self]
 
 

@@ -57,7 +57,7 @@ class Machine:
         full_rate = self.link if direction == "out" else self.receive_speed or self.link
         return self.speed_share * full_rate
 
-    def reaches(self, other: "Machine") -> bool:
+    def reaches(self, other: Machine) -> bool:
         is_blocked = self.unreachable_address == other.address or other.unreachable_address == self.address
         return other is self or not (self.is_cut or other.is_cut or is_blocked)
 
@@ -66,7 +66,7 @@ class Sender(Protocol):
     """What the network needs of an `Endpoint`."""
 
     machine: Machine
-    peer: "Sender"
+    peer: Sender
 
     def movable_bytes(self) -> int: ...
 

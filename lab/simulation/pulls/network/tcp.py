@@ -24,7 +24,7 @@ MAX_MESSAGE_BYTES = 16 << 10
 #: The descriptors of simulated sockets are larger than all real ones.
 DESCRIPTORS = count(1_000_000)
 #: The listening sockets, by machine and port.
-LISTENERS: dict[tuple[Machine, int], "Endpoint"] = {}
+LISTENERS: dict[tuple[Machine, int], Endpoint] = {}
 _PORTS = count(20_000)
 #: Linux repeats a SYN that has got no response after this time.
 _SYN_RETRY_S = 1.0

@@ -47,7 +47,7 @@ class _Context:
         server_side: bool = False,
         server_hostname: str | None = None,
         do_handshake_on_connect: bool = True,
-    ) -> "_SslSocket":
+    ) -> _SslSocket:
         assert server_side == (server_hostname is None)
         wrapped = _SslSocket(plain, self.certificate, server_hostname)
         if do_handshake_on_connect:

@@ -22,7 +22,7 @@ def _member(number: int, state: MemberState = MemberState.ALIVE, node: str = "")
 
 
 class Mirror:
-    def __init__(self, number: int, clock: FakeClock, *peers: "Mirror") -> None:
+    def __init__(self, number: int, clock: FakeClock, *peers: Mirror) -> None:
         self.member = _member(number)
         self.others = [peer.member for peer in peers]
         self.absent = AbsentMirrors(self, self._post, clock)

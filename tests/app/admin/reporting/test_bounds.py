@@ -23,7 +23,7 @@ class Example(Document, frozen=True):
     text: str | None = None
     texts: list[str] = field(default_factory=list)
     pairs: dict[str, tuple[str, ...]] = field(default_factory=dict)
-    children: "list[Example]" = field(default_factory=list)
+    children: list[Example] = field(default_factory=list)
 
 
 def _document_with_string_everywhere(text: str) -> Example:

@@ -28,7 +28,7 @@ CAN_NOT_CONNECT = "echo 'Unable to connect to the server' >&2; exit 1"
 NOT_CHECKED = "would not have been noticed"
 
 
-def _start_pre_pull(directory: Path, arguments: str, *, kubectl_script: str) -> "subprocess.Popen[str]":
+def _start_pre_pull(directory: Path, arguments: str, *, kubectl_script: str) -> subprocess.Popen[str]:
     """Run the command for the image `a:1` in a process of its own. The script is put into `directory`."""
     (directory / "kubectl").write_text(f"#!/bin/sh\n{kubectl_script}\n")
     (directory / "kubectl").chmod(0o755)
