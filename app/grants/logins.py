@@ -95,7 +95,8 @@ class Logins:
             search.when_found(partial(self._record_grantee, grantee))
 
     def _record_grantee(self, grantee: Grantee, lease: Lease) -> None:
-        self._grantees[lease.id] = grantee
+        if lease.id not in self._grantees:  # a pull logs in only once, so a second login would be another pull's
+            self._grantees[lease.id] = grantee
 
     def record_image(self, name: Key, image: Image) -> None:
         """Call this when containerd has created or changed the record of this name."""

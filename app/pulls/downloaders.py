@@ -7,12 +7,13 @@ containerd can't search its leases by digest, so each *suspect*, a lease that ma
 pulls begin at once, all their leases are suspects. To read them for each manifest would take 820 calls, during which
 the manifests keep containerd's download slots. Two rules prevent that:
 
-- What a lease was seen to hold rules it out for most other manifests (`_is_suspect`).
+- What a lease was seen to hold rules it out for most other manifests (`_may_download`).
 - If many suspects remain, the request goes on without an answer. Its search joins a *round* in the background, which
   reads each suspect once for all waiting searches.
 
-A pull only adds to its lease, so a late reading can show too many holders, but no wrong one. The search then finds
-nothing, as it does if a suspect has ended unread. That costs a grant or early news, for which there are other sources.
+At a late reading, the pulls that have waited for the downloader may hold the manifest too. A pull only adds to its
+lease, so there are then several holders, provided that the downloader is read as well. The search finds nothing in that
+case, or if a lease has ended unread. That costs a grant or early news, for which there are other sources.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -46,6 +47,8 @@ class DownloaderSearch:
     manifest: Key
     #: The leases that may still turn out to be the downloader. Empty if the search has failed.
     suspects: list[Lease]
+    #: The other leases that a round must read: one of them is the downloader if we have missed its first request.
+    strangers: list[Lease] = field(default_factory=list)
     downloader: Lease | None = None
     #: What the downloader held when it was found, which includes the index that has led to the manifest, if any.
     held: Collection[Digest] = ()
@@ -59,9 +62,10 @@ class DownloaderSearch:
             listener(self.downloader)
 
     def conclude(self, readings: _Readings) -> None:
-        """End the search. It succeeds if exactly one of these leases holds the manifest."""
+        """End the search. It succeeds if exactly one of these leases holds the manifest, and that is a suspect."""
         holders = {lease: held for lease, held in readings.items() if held and self.manifest.reference in held}
-        if len(holders) != 1:
+        self.strangers = []
+        if len(holders) != 1 or holders.keys().isdisjoint(self.suspects):
             self.suspects = []
             return
 
@@ -106,7 +110,8 @@ class Downloaders:
     def search(self, manifest: Key) -> DownloaderSearch:
         """Begin the search for a manifest that containerd is requesting now. Blocks for a few calls of containerd."""
         self._leases.await_listings(manifest.repository_name)
-        search = DownloaderSearch(manifest, self._narrow_down(self._leases.alive, manifest))
+        possible = self._narrow_down(self._leases.alive, manifest)
+        search = DownloaderSearch(manifest, [lease for lease in possible if _is_matched(lease, manifest)])
 
         # The downloader waits for our response, so a lease that has ended is another pull's.
         if len(search.suspects) <= MAX_AWAITED_READINGS:
@@ -122,6 +127,10 @@ class Downloaders:
         if len(self._waiting) >= _MAX_WAITING_SEARCHES:
             search.conclude({})
             return search
+
+        # Otherwise a pull that has only waited for a stranger would be the only holder, and get that one's login.
+        # Case: `test_a_late_search_finds_nothing_if_the_downloader_has_begun_unseen`.
+        search.strangers = [lease for lease in possible if not _is_matched(lease, manifest)]
         self._waiting.append(search)
         if not self._has_rounds_running:
             self._has_rounds_running = True
@@ -130,14 +139,12 @@ class Downloaders:
 
     def _narrow_down(self, leases: Collection[Lease], manifest: Key) -> list[Lease]:
         requested = {search.manifest.reference for search in self._waiting} | {manifest.reference}
-        return [lease for lease in leases if self._is_suspect(lease, manifest.repository_name, requested)]
+        return [lease for lease in leases if self._may_download(lease, manifest.repository_name, requested)]
 
-    def _is_suspect(self, lease: Lease, repository_name: str, requested: Collection[Digest | Tag]) -> bool:
+    def _may_download(self, lease: Lease, repository_name: str, requested: Collection[Digest | Tag]) -> bool:
         """Return whether the lease may be the downloader of a manifest of this repository, as far as we know."""
         if lease.repository_name:
             return lease.repository_name == repository_name
-        if not lease.requests_in(repository_name):
-            return False
 
         # A pull whose first download waits for a slot can't be requesting anything else.
         is_queued = all(digest not in requested and self._store.is_being_pulled(digest) for digest in lease.digests)
@@ -157,12 +164,18 @@ class Downloaders:
         """Conclude these searches, and return the number of leases that were read for them."""
         for search in batch:
             search.suspects = self._narrow_down(search.suspects, search.manifest)
-        suspects = dict.fromkeys(lease for search in batch for lease in search.suspects)
-        readings = {lease: self._leases.read(lease) for lease in suspects}
+            search.strangers = self._narrow_down(search.strangers, search.manifest)
+        leases = dict.fromkeys(lease for search in batch for lease in search.suspects + search.strangers)
+        readings = {lease: self._leases.read(lease) for lease in leases}
 
-        # A suspect that is gone may have been the downloader, and the remaining holder a pull that has waited for it.
+        # A lease that is gone may have been the downloader, and the remaining holder a pull that has waited for it.
         # Case: `test_a_late_search_finds_nothing_if_another_pull_has_got_the_manifest`.
         for search in batch:
-            own_readings = {lease: readings[lease] for lease in search.suspects}
+            own_readings = {lease: readings[lease] for lease in search.suspects + search.strangers}
             search.conclude({} if None in own_readings.values() else own_readings)
         return len(readings)
+
+
+def _is_matched(lease: Lease, manifest: Key) -> bool:
+    """Return whether we have seen a request with which the lease's pull may have begun in this repository."""
+    return bool(lease.requests_in(manifest.repository_name))

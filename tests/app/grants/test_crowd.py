@@ -187,3 +187,32 @@ def test_a_late_search_finds_nothing_if_another_pull_has_got_the_manifest(node: 
 
     assert search.downloader is None
     assert not search.suspects
+
+
+def test_a_late_search_finds_nothing_if_the_downloader_has_begun_unseen(node: CrowdedNode) -> None:
+    """The tenant's first request came before the mirror's start. Pull 0 has only waited for its download."""
+    node.store.pulls["99"] = node.upstream.clock(), set()
+    node.open_download(99, of=0)
+    node.pulls.poll_leases()
+    node.begin_at_once(CROWD)
+    query = Query(Kind.MANIFEST, manifest_of(0), download_start=0, client=Client(acts_like_containerd=True))
+    node.names.record_login(query, Pod("the tenant's password"))
+
+    node.open_download(0)
+    node.finish_rounds()
+    node.store_image(0)
+
+    assert not node.names.resolver.grants.own_grantees(manifest_of(0))
+
+
+def test_a_lease_of_another_program_costs_no_grant(node: CrowdedNode) -> None:
+    node.store.pulls["99"] = node.upstream.clock(), {manifest_of(99).reference}
+    node.pulls.poll_leases()
+    node.begin_at_once(CROWD)
+
+    node.open_download(0)
+    node.request_manifest(0)
+    node.finish_rounds()
+    node.store_image(0)
+
+    assert node.has_own_grant(0)
