@@ -105,7 +105,8 @@ class PullWatcher:
         # If the registry hangs behind its login, only a check with the secret could see that, and an older containerd
         # never comes back to give us one. So the hanging pull itself counts as the sign of such an outage, though it
         # resolves no tag. Otherwise the status would say "up" while the pull blocks the node.
-        is_hanging = age_s > CHECK_TIMEOUT_S and _still_waits_for_digest(request)
+        # A pull without a check has a lease that no poll has read.
+        is_hanging = watched.has_started_check and age_s > CHECK_TIMEOUT_S and _still_waits_for_digest(request)
         if is_hanging and self._registries.last_report(request.key) != WORKS:
             self._registries.record_login_outage(request.key, _HANGING_PULL_REPORT, request.at)
 

@@ -281,3 +281,13 @@ def test_a_lease_that_was_not_read_causes_no_check(node: WatchingNode) -> None:
 
     node.run_watcher(after_s=1)  # a poll finds the lease empty
     assert node.upstream.checked == [TAG]
+
+
+def test_a_lease_that_was_not_read_is_no_sign_of_a_hang(node: WatchingNode) -> None:
+    node.upstream.result = GOT_401
+    node.begin_pull_at_registry()
+
+    node.clock.now += CHECK_TIMEOUT_S + 1
+    node.run_watcher(after_s=0)
+
+    assert not node.registries.is_down(TAG)
