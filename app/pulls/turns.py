@@ -4,8 +4,12 @@ Once a pull has its digest, containerd lists all downloads of the node for it ev
 (`core/transfer/local/progress.go`). With a hundred pulls, one round takes longer than that, and the pulls stall, even
 without a mirror. The mirror's own work makes that happen sooner.
 
-A pull does not poll before it has its digest. So in a crowd, we delay the response to its resolve request while
-containerd has enough downloads queued to keep its slots busy. The pull would only wait in that queue instead.
+A pull does not poll before it has its digest. So in a crowd, we delay the response to its resolve request while the
+manifests of other pulls are waiting for a download slot. The pull would only wait behind them instead.
+
+containerd creates a download's file before it waits for a slot, and we learn of a pull with its manifest's request. So
+a download that belongs to no known pull is *queued*. If each pull has slots of its own, as with `use_local_image_pull`
+or `discard_unpacked_layers`, no manifest is ever queued, and a delay would gain nothing.
 """
 
 from collections.abc import Callable
@@ -24,8 +28,8 @@ from app.source import Query
 
 #: More pulls than this that have just begun are a *crowd*. By default, a kubelet begins ten at once.
 MAX_PULLS_WITHOUT_TURNS = 10
-#: The next pull may begin when containerd has at most this many downloads, in its slots and their queue.
-MAX_QUEUED_DOWNLOADS = 4 * DOWNLOAD_SLOTS
+#: The next pull may begin when at most this many downloads are queued. They fill the slots until it has its digest.
+MAX_QUEUED_DOWNLOADS = DOWNLOAD_SLOTS
 #: A turn takes at least this long, since its download shows only after the registry has resolved the name.
 TURN_S = 0.02
 #: containerd gives up on a response after 30 s, and in an outage the rest of the request needs some of that.
@@ -40,7 +44,10 @@ class Turns:
     Otherwise the wait would look like a registry that hangs, and would make a tag's confirmation older than it is.
     """
 
-    def __init__(self, store: ContentStore, leases: Leases, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, store: ContentStore, leases: Leases, has_known_pull: Callable[[Digest], bool], clock: Callable[[], float]
+    ) -> None:
+        self._has_known_pull = has_known_pull
         self._store = store
         self._leases = leases
         self._clock = clock
@@ -53,7 +60,7 @@ class Turns:
             return
         with gevent.Timeout(MAX_WAIT_S, exception=False), self._turn:
             gevent.sleep(TURN_S)
-            while self._count_recent_downloads() > MAX_QUEUED_DOWNLOADS:
+            while self._count_queued_downloads() > MAX_QUEUED_DOWNLOADS:
                 gevent.sleep(TURN_S)
 
     def _must_take_turn(self, query: Query) -> bool:
@@ -69,7 +76,8 @@ class Turns:
             return False
         return True
 
-    def _count_recent_downloads(self) -> int:
+    def _count_queued_downloads(self) -> int:
         now = self._clock()
-        self._first_seen_at = {digest: self._first_seen_at.get(digest, now) for digest in self._store.ingests()}
+        queued = (digest for digest in self._store.ingests() if not self._has_known_pull(digest))
+        self._first_seen_at = {digest: self._first_seen_at.get(digest, now) for digest in queued}
         return sum(now - seen_at < MAX_DOWNLOAD_AGE_S for seen_at in self._first_seen_at.values())

@@ -16,6 +16,7 @@ from app.source import Kind, Query
 from lab.fakes.store import FakeStore
 from lab.images import build_image
 from tests.app.grants.conftest import simulated_hub as simulated_hub
+from tests.app.registry.registry_port import RegistryPort
 
 NAME = Key("registry.test", "app", Tag("v1"))
 HEAD = Query(Kind.MANIFEST, NAME, begins_pull=True, containerd_major=2)
@@ -28,7 +29,8 @@ class Node:
         self.clock = hub.loop.now
         self.store = FakeStore()
         self.leases = Leases(self.store, self.clock, self.clock, on_image=lambda _name, _image: None)
-        self.turns = Turns(self.store, self.leases, self.clock)
+        self.parts_of_known_pulls = set()
+        self.turns = Turns(self.store, self.leases, self.parts_of_known_pulls.__contains__, self.clock)
 
     def begin_pulls(self, count: int) -> None:
         self.store.pulls.update({str(number): (self.clock(), set()) for number in range(count)})
@@ -85,6 +87,14 @@ def test_downloads_that_were_left_behind_delay_only_one_crowd_briefly(node: Node
     assert node.wait_s() == pytest.approx(TURN_S, abs=0.001)
 
 
+def test_pulls_with_slots_of_their_own_hold_up_no_other(node: Node) -> None:
+    node.begin_pulls(CROWD)
+    node.queue_new_downloads(10 * LONG_QUEUE)
+    node.parts_of_known_pulls.update(node.store.downloads)
+
+    assert node.wait_s() == pytest.approx(TURN_S, abs=0.001)
+
+
 def test_a_kubelets_default_burst_is_no_crowd(node: Node) -> None:
     node.begin_pulls(10)
     node.queue_new_downloads(LONG_QUEUE)
@@ -122,3 +132,18 @@ def test_only_the_first_request_of_containerd_2_waits(node: Node, query: Query) 
     node.queue_new_downloads(LONG_QUEUE)
 
     assert node.wait_s(query) == 0
+
+
+def test_containerds_real_request_waits_for_its_turn() -> None:
+    port = RegistryPort()
+    port.store.pulls.update({str(number): (port.clock(), set()) for number in range(CROWD)})
+    port.names.pulls.leases.poll()
+    port.store.downloads.update(dict.fromkeys(build_image([b"%d" % number]).digest for number in range(LONG_QUEUE)))
+
+    request = gevent.spawn(port.request, Entry.PLAIN, "manifests/new")
+    request.join(timeout=5 * TURN_S)
+    assert not request.ready()
+
+    port.store.downloads.clear()
+    assert request.get(timeout=MAX_WAIT_S / 2).status == 307  # it is left to the registry
+    port.stop()
