@@ -16,8 +16,7 @@ parses each request, calls the node's WSGI app, and writes the response. Read th
 5. `watchdog.py` kills a frozen worker, and `memory.py` keeps the worker's heap small.
 6. `losses.py` counts the workers that have ended, and `stacks.py` logs where a worker has crashed or hung.
 
-That is our command `rykte serve`. The master imports most of these files, so they log with `logging`: structlog would
-cost that process 7 MB.
+That is our command `rykte serve`. These files log with the standard `logging` module, as gunicorn does.
 
 The node is a WSGI application, so gunicorn's own command can run it too (docs/start/hosts.md). `adapter.py` and
 `handover.py` serve only that case. They reuse the ports and the watchdog, but the master and the worker are gunicorn's.
