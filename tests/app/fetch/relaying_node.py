@@ -33,6 +33,7 @@ from app.herd.paces import PullPaces
 from app.oci.key import Key
 from app.peers.client import Peers
 from app.pulls.monitor import PullMonitor
+from app.signals import Signal
 from app.source import Body, Span
 from gossip.membership import Member, MemberState
 from lab.fakes.peers import KEY, Behaviour, FakePeer, fake_peers, members, query_for
@@ -51,6 +52,7 @@ class FixedDirectory:
         self.cluster_size = len(candidates) + 1
         #: The listed peers that turned out to lack some content, each with the hash under which it was looked up.
         self.misses: list[tuple[str, int]] = []
+        self.member_gone: Signal[[Member]] = Signal()
         own = Member("node-x", "127.0.0.1", 7946, MemberState.ALIVE, {})
         self.membership: Any = SimpleNamespace(local=lambda: own, members=lambda: self.members)
 
