@@ -190,4 +190,6 @@ def ends_grant(policy: Policy, report: CheckReport) -> bool:
     # The operator wants a stale tag to outlast its deletion, and for that its pods need their grants.
     if policy.is_stale and not _is_final_for_stale_tag(report):
         return False
-    return policy.needs_grant and report.is_refusal
+
+    # A node with `--shared-registry` withdraws too. The grant would count on nodes without it, or once it is removed.
+    return report.is_refusal and not policy.is_excluded and not policy.skips_registry

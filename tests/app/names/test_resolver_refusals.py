@@ -82,7 +82,9 @@ def test_only_the_last_word_of_all_hosts_ends_a_grant(
     report = combine_hosts([_report_of(response) for response in responses])
 
     assert ends_grant(Policy.DEFAULT, report) is by_default
+    assert ends_grant(Policy.SHARED, report) is by_default
     assert ends_grant(Policy.STALE, report) is for_stale_tag
+    assert ends_grant(Policy.SHARED_AND_STALE, report) is for_stale_tag
 
 
 def test_the_404_for_a_random_name_ends_no_grant() -> None:
