@@ -170,8 +170,15 @@ def impostor_in_place_of(machine: Machine, net: Network) -> Iterator[Path]:
 
 
 def logged_hellos(request_log: Path) -> list[bytes]:
-    """Return the first bytes of each connection to the impostor."""
-    return [bytes.fromhex(line) for line in request_log.read_text().split()]
+    """Return the TLS hellos that the impostor has got, and assert that its other requests have told it nothing."""
+    first_bytes = [bytes.fromhex(line) for line in request_log.read_text().split()]
+    hellos = [each for each in first_bytes if each.startswith(b"\x16")]
+
+    # After a failed handshake, a mirror's doctor asks in plain HTTP whether this is a mirror at all.
+    for request in set(first_bytes) - set(hellos):
+        assert request.startswith(b"GET /v2/ HTTP/1.1\r\n")
+        assert b"authorization" not in request.lower()
+    return hellos
 
 
 def test_an_impostor_at_a_mirrors_address_cannot_change_a_tag(cluster: Cluster) -> None:
