@@ -109,7 +109,7 @@ class Downloaders:
 
     def search(self, manifest: Key) -> DownloaderSearch:
         """Begin the search for a manifest that containerd is requesting now. Blocks for a few calls of containerd."""
-        self._leases.await_listings(manifest.repository_name)
+        knows_all_leases = self._leases.await_listings(manifest.repository_name)
         possible = self._narrow_down(self._leases.alive, manifest)
         search = DownloaderSearch(manifest, [lease for lease in possible if _is_matched(lease, manifest)])
 
@@ -124,7 +124,9 @@ class Downloaders:
             if manifest.reference in lease.digests:
                 lease.repository_name = manifest.repository_name
 
-        if len(self._waiting) >= _MAX_WAITING_SEARCHES:
+        # A round can't read a downloader that was never listed, and would take a pull that has waited for it.
+        # Case: `test_a_late_search_finds_nothing_if_a_listing_is_overdue`.
+        if not knows_all_leases or len(self._waiting) >= _MAX_WAITING_SEARCHES:
             search.conclude({})
             return search
 

@@ -37,8 +37,11 @@ class CountingStore(FakeStore):
         super().__init__()
         self.calls: Counter[str] = Counter()
         self.items = 0
+        self.listing_s = 0
 
     def leases(self) -> dict[str, float]:
+        if self.listing_s:
+            gevent.sleep(self.listing_s)
         self.calls["list"] += 1
         self.items += len(self.pulls)
         return super().leases()
@@ -195,6 +198,23 @@ def test_a_late_search_finds_nothing_if_the_downloader_has_begun_unseen(node: Cr
     node.open_download(99, of=0)
     node.pulls.poll_leases()
     node.begin_at_once(CROWD)
+    query = Query(Kind.MANIFEST, manifest_of(0), download_start=0, client=Client(acts_like_containerd=True))
+    node.names.record_login(query, Pod("the tenant's password"))
+
+    node.open_download(0)
+    node.finish_rounds()
+    node.store_image(0)
+
+    assert not node.names.resolver.grants.own_grantees(manifest_of(0))
+
+
+def test_a_late_search_finds_nothing_if_a_listing_is_overdue(node: CrowdedNode) -> None:
+    """containerd is too busy to list the tenant's lease. Pull 0 has only waited for the tenant's download."""
+    node.begin_at_once(CROWD)
+    node.store.listing_s = 60
+    node.store.pulls["99"] = node.upstream.clock(), set()
+    node.pulls.record_request(Query(Kind.MANIFEST, manifest_of(0), begins_pull=True))
+    node.open_download(99, of=0)
     query = Query(Kind.MANIFEST, manifest_of(0), download_start=0, client=Client(acts_like_containerd=True))
     node.names.record_login(query, Pod("the tenant's password"))
 
