@@ -122,7 +122,7 @@ class OwnImages:
         return target if manifest is None else manifest.parts[0].digest
 
     def _describe_image(self, digest: Digest, keys: Sequence[Key], *, is_pinned: bool) -> HeldImage:
-        key_by_name = {key.image_name: key for key in _without_repeated_digests(keys)}
+        key_by_name = {key.image_name: key for key in self._without_repeated_digests(keys)}
         names = sorted(key_by_name)
         manifest = self._load_manifest(digest) or self._load_fallback_manifest(digest, keys)
         platforms = self._foreign_platforms(digest, manifest)
@@ -150,6 +150,14 @@ class OwnImages:
             incomplete_names=tuple(name for name in names if is_complete and missing_by_name[name]),
             excluded_names=tuple(name for name in names if not self._node.may_name(key_by_name[name], to_peer=True)),
         )
+
+    def _without_repeated_digests(self, keys: Sequence[Key]) -> list[Key]:
+        """Leave out `repository@digest` if that repository has a tag. containerd stores a tagged image under both."""
+        tags = [key for key in keys if isinstance(key.reference, Tag)]
+
+        # An excluded tag does not stand for the digest, which the node still serves. Its copy would not be counted.
+        tagged_repositories = {tag.repository_name for tag in tags if self._node.may_name(tag, to_peer=True)}
+        return [key for key in keys if isinstance(key.reference, Tag) or key.repository_name not in tagged_repositories]
 
     def _foreign_platforms(self, image: Digest, manifest: _PlatformManifest | None) -> tuple[str, ...]:
         """Return what the image is for, or nothing if it is for this node's platform, or if we can't tell."""
@@ -203,12 +211,6 @@ class OwnImages:
                     for digest, manifest in manifests_for(image, platform, self._store.read_manifest):
                         return _PlatformManifest(digest, manifest.children)
         return None
-
-
-def _without_repeated_digests(keys: Sequence[Key]) -> list[Key]:
-    """Leave out `repository@digest` if that repository has a tag. containerd stores a tagged image under both."""
-    tagged_repositories = {key.repository_name for key in keys if isinstance(key.reference, Tag)}
-    return [key for key in keys if isinstance(key.reference, Tag) or key.repository_name not in tagged_repositories]
 
 
 def _shorten(image: HeldImage) -> HeldImage:

@@ -71,6 +71,17 @@ def test_a_digest_is_named_only_in_a_repository_without_a_tag() -> None:
     assert held.names == [promoted, NAME]
 
 
+def test_a_digest_is_named_beside_an_excluded_tag() -> None:
+    node = ReportingNode(registry_filter=":1$")
+    by_digest = f"reg.test/web@{IMAGE.digest}"
+    for name in NAME, by_digest:
+        node.store.put_image(name, IMAGE)
+
+    (held,) = OwnImages(node.status).report(for_peer=False).images
+
+    assert (held.names, held.excluded_names) == ([NAME, by_digest], (NAME,))
+
+
 def test_a_name_is_incomplete_if_its_layer_has_come_only_with_another_repository() -> None:
     node = ReportingNode()
     node.store.put_image(NAME, IMAGE)
