@@ -14,11 +14,10 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from app.admin.documents import PullInfo, to_json
+from app.admin.reporting.absent_mirrors import ABSENT_TTL_S
 from app.admin.reporting.collector import ReportEntry
 from app.admin.reporting.reports import StateReport
 
-#: The pulls stay for as long as their node is listed as failed or stopped.
-_UNREPORTED_TTL_S = 600.0
 #: Limits all kept pulls together, as JSON. That is about 400 pulls. Those of the earliest loss go first.
 _MAX_UNREPORTED_BYTES = 2_000_000
 
@@ -46,7 +45,7 @@ class UnreportedPulls:
 
     def update(self, entries: Sequence[ReportEntry[StateReport]]) -> list[PullInfo]:
         """Forget the mirrors that report again, and those lost long ago. Return the pulls of the others."""
-        since = self.clock() - _UNREPORTED_TTL_S
+        since = self.clock() - ABSENT_TTL_S
         reporting = {entry.member.name for entry in entries if entry.report}
         self._reports = {
             member: report

@@ -27,12 +27,13 @@ from app.background import BackgroundTask
 from app.peers.errors import PeerError
 from app.peers.tags import TAG_NAMES, is_peer, latest_starts, registry_port, started_at_ms
 from gossip.membership import Engine, Member, MemberState
+from gossip.swim.settings import LAN
 
 #: The last segment of the path at which mirrors ask for the list. Mirrors of 0.1.0-rc.5 refuse it.
 REPORT_NAME = "absent"
 
-#: How long a mirror is listed after its end. The gossip lists it for as long.
-_ABSENT_TTL_S = 600.0
+#: How long a mirror is listed after its end.
+ABSENT_TTL_S = LAN.failed_kept_s
 #: A mirror keeps and sends this many entries, the latest ones. A scale-down can remove thousands of nodes.
 _MAX_ABSENT_MIRRORS = 1000
 _MAX_LIST_BYTES = 1_000_000
@@ -50,7 +51,8 @@ _NODE_STATES = {
     MemberState.LEFT: NodeState.STOPPED,
 }
 
-type _Text = Annotated[str, msgspec.Meta(max_length=255)]
+#: The gossip accepts no longer name or tag. With a lower limit, one member could make us refuse the whole list.
+type _Text = Annotated[str, msgspec.Meta(max_length=1024)]
 
 
 class AbsentMirror(Document, frozen=True):
@@ -121,7 +123,7 @@ class AbsentMirrors:
         for member in latest_starts(self.cluster.members(), self.cluster.local()):
             if member.state is not MemberState.ALIVE and registry_port(member) is not None:
                 lost_at = self._lost_at.get(member.name, -inf) if member.state.absent else now
-                absences.append(_Absence(member, lost_at + _ABSENT_TTL_S))
+                absences.append(_Absence(member, lost_at + ABSENT_TTL_S))
 
         current = [absence for absence in _latest(absences) if absence.expires_at > now]
         return to_json(AbsentList([_describe(absence, now) for absence in current]))
@@ -160,7 +162,7 @@ class AbsentMirrors:
             is_news = known is None or (known.member.state is MemberState.SUSPECT and mirror.state.absent)
             if is_news and mirror.state in _NODE_STATES:
                 member = Member(mirror.name, mirror.host, port=0, state=mirror.state, tags=mirror.tags)
-                self._learned[mirror.name] = _Absence(member, now + min(mirror.ttl_s, _ABSENT_TTL_S))
+                self._learned[mirror.name] = _Absence(member, now + min(mirror.ttl_s, ABSENT_TTL_S))
         self._learned = {absence.member.name: absence for absence in _latest(self._prune_and_list_learned())}
 
     def _prune_and_list_learned(self) -> list[_Absence]:

@@ -122,6 +122,14 @@ def test_a_node_that_returns_is_no_longer_absent(clock: FakeClock, state: Member
     assert new.learned() == {}
 
 
+def test_the_longest_name_of_a_node_is_passed_on(clock: FakeClock) -> None:
+    witness = Mirror(1, clock)
+    node = "n" * 253
+    witness.lose(replace(_member(3, MemberState.FAILED, node=node), name=f"{node}-1a2b3c"))
+
+    assert _started(9, clock, witness).learned() == {node: NodeState.FAILED}
+
+
 def test_a_mirror_does_not_list_its_own_earlier_start(clock: FakeClock) -> None:
     witness = Mirror(1, clock)
     witness.lose(_member(3, MemberState.FAILED, node="node-9"))
