@@ -58,9 +58,7 @@ class PullsView:
     def _list_blocks(self, pull_list: PullList) -> Iterator[Block]:
         yield Paragraph(self._list_headline(pull_list))
         yield from missing_reports_warning(pull_list)
-        if pull_list.lost:
-            nodes = join_names(sorted({pull.node for pull in pull_list.lost}))
-            yield Paragraph(f"It is unknown how {counted(len(pull_list.lost), 'pull')} on {nodes} ended.", "yellow")
+        yield from _lost_pulls_warning(pull_list)
 
         if pull_list.running:
             yield BLANK
@@ -91,6 +89,15 @@ class PullsView:
         if self.cluster:
             return table
         return table.without_column(NODE_COLUMN)
+
+
+def _lost_pulls_warning(pull_list: PullList) -> Iterator[Block]:
+    # The node's next mirror may have seen the rest of the pull, or the kubelet's next attempt.
+    seen = {(pull.node, pull.rollout) for pull in (*pull_list.running, *pull_list.finished) if pull.state != "failed"}
+    lost = [pull for pull in pull_list.lost if (pull.node, pull.rollout) not in seen]
+    if lost:
+        nodes = join_names(sorted({pull.node for pull in lost}))
+        yield Paragraph(f"It is unknown how {counted(len(lost), 'pull')} on {nodes} ended.", "yellow")
 
 
 def _running_row(pull: PullInfo) -> list[Cell]:

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from app.admin.analysis.rollouts import start_of
 from app.admin.documents import Explanation, ImageInfo, ImageList, NodeList, PullInfo, PullList
 from app.admin.units import format_span
+from app.doctor.diagnosis import join_names
 from app.oci.key import Digest, InvalidName, Key, parse_typed_name
 from app.plugin.api import ApiClient, ApiError
 from app.plugin.pulls.workload_pod import inspect_pods, take_workload_namespace
@@ -68,7 +69,7 @@ def search_pulls(api: ApiClient, images: Sequence[str], *, cluster: bool) -> Pul
 
 def is_known_to_be_empty(found: PullList) -> bool:
     # A node whose report is missing may have a pull, so we can't claim that there is none.
-    return not (found.running or found.finished or found.unknown_nodes)
+    return not (found.running or found.finished or found.lost or found.unknown_nodes)
 
 
 def explain_empty_search(api: ApiClient, images: Sequence[str], found: PullList, *, cluster: bool) -> str:
@@ -93,10 +94,14 @@ def find_latest_pull_id(api: ApiClient, images: Sequence[str], *, cluster: bool)
         raise ApiError(explain_empty_search(api, images, found, cluster=cluster))
 
     candidates = [*found.running, *found.finished]
-    if not candidates:
-        unknown_nodes = counted(found.unknown_nodes, "node")
-        raise ApiError(f"no recent pull of {', '.join(images)} is known, but this leaves out {unknown_nodes}.")
-    return max(candidates, key=start_of).id
+    if candidates:
+        return max(candidates, key=start_of).id
+
+    if found.lost:
+        nodes = printable(join_names(sorted({pull.node for pull in found.lost})))
+        raise ApiError(f"the reports of {nodes} ended during the only recent pulls of {', '.join(images)}.")
+    unknown_nodes = counted(found.unknown_nodes, "node")
+    raise ApiError(f"no recent pull of {', '.join(images)} is known, but this leaves out {unknown_nodes}.")
 
 
 def _air_gap_problems(api: ApiClient, images: Sequence[str], *, cluster: bool) -> Iterator[str]:

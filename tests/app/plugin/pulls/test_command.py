@@ -121,6 +121,30 @@ def test_a_pull_that_lacked_a_grant_is_listed_with_the_reason(stub_api: StubApi)
     assert output.endswith("redis:7: had no grant")
 
 
+@pytest.mark.parametrize(
+    ("later_pull", "is_unknown"),
+    [
+        pytest.param(DONE_PULL, False, id="the node's next mirror has seen its end"),
+        pytest.param(FAILED_PULL, True, id="another attempt has failed"),
+        pytest.param(replace(DONE_PULL, node="n2"), True, id="another node has the image"),
+        pytest.param(replace(DONE_PULL, rollout="other"), True, id="the node has another image"),
+    ],
+)
+def test_the_list_says_if_the_end_of_a_pull_is_unknown(
+    stub_api: StubApi, later_pull: PullInfo, is_unknown: bool
+) -> None:
+    stub_api.respond_with(replace(_pull_list(running=[], finished=[later_pull]), lost=[RUNNING_PULL]))
+
+    assert ("It is unknown how 1 pull on n1 ended." in _output_as_one_line(stub_api.url)) == is_unknown
+
+
+def test_a_search_finds_a_pull_whose_node_is_gone(stub_api: StubApi) -> None:
+    stub_api.respond_with(replace(_pull_list(running=[], finished=[]), lost=[RUNNING_PULL]))
+
+    assert "It is unknown how 1 pull on n1 ended." in _output_as_one_line(stub_api.url, "redis", "--cluster")
+    assert "the reports of n1 ended during the only" in run(stub_api.url, "pulls", "redis", "--rollout").stderr
+
+
 def test_on_a_terminal_the_list_has_coloured_bars_and_fits_into_80_columns(stub_api: StubApi) -> None:
     long = replace(
         RUNNING_PULL, node="ip-10-0-12-34.eu-west-1.compute.internal", image=f"registry.example/{'a' * 60}:1"
