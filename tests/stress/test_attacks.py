@@ -33,6 +33,7 @@ from tests.stress.isolated_network import isolated_network, write_etc_hosts
 LOOPBACK = "127.0.0.1"
 NODE_ADDRESS = "10.77.0.1"
 POD_ADDRESS = "10.77.0.2"
+OTHER_NODE_ADDRESS = "10.77.0.3"
 #: The second layer has 64 MiB. That is more than the buffers of a connection hold, so that a client that reads nothing
 #: keeps the mirror busy.
 IMAGE = build_image([b"small", bytes(range(256)) * 4096 * 64])
@@ -63,6 +64,8 @@ class AttackedMirror:
         self._etc_hosts = write_etc_hosts(folder)
         self.node = switch.plug_in("node", NODE_ADDRESS)
         self.pod = switch.plug_in("pod", POD_ADDRESS)
+        self.other_node = switch.plug_in("other", OTHER_NODE_ADDRESS)
+        self.is_open = is_open
 
         key_file = folder / "keys"
         key_file.write_text(f"{new_key()}\n")
@@ -102,9 +105,8 @@ class AttackedMirror:
     def status_for_plain_client(self, path: str) -> int:
         return self._request_status(self.node, LOOPBACK, REGISTRY_PORT, path, self._token_header)
 
-    def status_for_peer(self, path: str) -> int:
-        """The peer has the pod's address, as if both were behind the NAT of another node."""
-        return self._request_status(self.pod, NODE_ADDRESS, REGISTRY_PORT, path, headers={}, tls=self._peers_tls)
+    def status_for_peer(self, path: str, source: Namespace) -> int:
+        return self._request_status(source, NODE_ADDRESS, REGISTRY_PORT, path, headers={}, tls=self._peers_tls)
 
     def status_for_kubelet(self, path: str) -> int:
         return self._request_status(self.node, NODE_ADDRESS, METRICS_PORT, path, headers={})
@@ -158,14 +160,14 @@ def mirror(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
         mirror.process.stop()
 
 
-def assert_node_is_served_during(attack: Process, mirror: AttackedMirror) -> None:
+def assert_node_is_served_during(attack: Process, mirror: AttackedMirror, *, peer: Namespace) -> None:
     """Check that all requests of the real clients and all health checks succeed, until the attack ends."""
     try:
         while attack.is_running():
             assert mirror.status_for_containerd(SMALL_BLOB) == 200
             assert mirror.status_for_containerd(LARGE_BLOB, Range="bytes=0-999") == 206
             assert mirror.status_for_plain_client(SMALL_BLOB) == 200
-            assert mirror.status_for_peer(SMALL_BLOB) == 200
+            assert mirror.status_for_peer(SMALL_BLOB, peer) == 200
             assert mirror.status_for_kubelet("/livez") == 200
             time.sleep(PAUSE_S)
         assert "attack finished" in attack.tail(), "the attacker has crashed"
@@ -175,9 +177,15 @@ def assert_node_is_served_during(attack: Process, mirror: AttackedMirror) -> Non
 
 @pytest.mark.parametrize("kind", ATTACKS)
 def test_flood_from_a_pod(mirror: AttackedMirror, kind: str) -> None:
+    """The peer has the pod's address, as if both were behind the NAT of another node."""
+    # An open mirror serves the layers that the pod leaves unread, so this address fills the port with running
+    # responses. Nothing tells a peer from the pod there, so it may be turned away (rule 5 of listener.py).
+    fills_its_share = mirror.is_open and kind == "unread"
+    peer = mirror.other_node if fills_its_share else mirror.pod
+
     attack = mirror.start_attack(kind, source=mirror.pod, target_address=NODE_ADDRESS)
 
-    assert_node_is_served_during(attack, mirror)
+    assert_node_is_served_during(attack, mirror, peer=peer)
 
 
 @pytest.mark.parametrize("mirror", ["closed"], indirect=True)
@@ -198,7 +206,7 @@ def test_flood_from_the_nodes_address(mirror: AttackedMirror, kind: str, target_
     """With address translation, a pod's requests seem to come from the node, so a limit by address does not help."""
     attack = mirror.start_attack(kind, source=mirror.node, target_address=target_address)
 
-    assert_node_is_served_during(attack, mirror)
+    assert_node_is_served_during(attack, mirror, peer=mirror.pod)
 
 
 def test_api_serves_only_the_node(mirror: AttackedMirror) -> None:
