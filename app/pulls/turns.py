@@ -26,7 +26,7 @@ from app.oci.key import Digest
 from app.pulls.leases import Leases
 from app.source import Query
 
-#: More pulls than this that have just begun are a *crowd*. By default, a kubelet begins ten at once.
+#: This many pulls may begin at once without a turn. By default, a kubelet begins ten at once.
 MAX_PULLS_WITHOUT_TURNS = 10
 #: The next pull may begin when at most this many downloads are queued. They fill the slots until it has its digest.
 MAX_QUEUED_DOWNLOADS = DOWNLOAD_SLOTS

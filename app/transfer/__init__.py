@@ -1,7 +1,7 @@
 """The tools with which a node sends large bodies, such as image layers. They know nothing about HTTP.
 
 A mirror serves all its clients from one thread, and a layer can have gigabytes. Sent in the obvious way, one layer
-would keep that thread from answering small requests, and a crowd of peers could fill the node's link. So bodies are
+would keep that thread from answering small requests, and many peers could fill the node's link. So bodies are
 sent in slices that take turns, and large uploads to peers can be given a limit.
 
 **One body.** `app/registry`, which serves the request, opens the body through `Uploads`, and that may refuse a peer.
