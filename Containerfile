@@ -1,5 +1,5 @@
 # Builds the image with a container engine. image/build.sh builds the same image without one.
-#   docker buildx build --platform linux/amd64,linux/arm64 --tag registry.example/rykte:0.1.0-rc.5 --push -f Containerfile .
+#   docker buildx build --platform linux/amd64,linux/arm64 --tag registry.example/rykte:0.1.0-rc.6 --push -f Containerfile .
 # The first stage always runs on the build machine's architecture, because the build runs no program of the image.
 ARG BUILDER=docker.io/library/debian:trixie-slim
 FROM --platform=$BUILDPLATFORM ${BUILDER} AS build

@@ -8,7 +8,7 @@ helpers that several packages share.
 import sys
 
 # After a change, run `make version`.
-__version__ = "0.1.0-rc.5"
+__version__ = "0.1.0-rc.6"
 
 # structlog imports rich if it can, which costs each process 3 MB and 90 ms. This entry makes the import fail.
 # Only `app/plugin/terminal.py` needs rich, and removes the entry.
