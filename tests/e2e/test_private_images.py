@@ -9,21 +9,18 @@ So no login on the holder equals one on another node, and only the kubelet's rec
 """
 
 from collections.abc import Iterator
-from contextlib import contextmanager
-from itertools import count
 
 import pytest
 
 from lab.built_image import build_image
-from lab.kubernetes.cluster import DEFAULT_NAMESPACE, Cluster
+from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.disk import KUBEADM
 from lab.kubernetes.images import pause_image
 from lab.kubernetes.release import Release
 from lab.nodes import leftovers
-from lab.waiting import wait_until
 from tests.e2e.certs_dirs import wait_for_hosts_toml
+from tests.e2e.tenants_pods import assert_pod_is_refused, assert_pod_starts, image_name
 from tests.e2e.tenants_registry import REGISTRY, TenantsRegistry, install_credential_provider, running_registry
-from tests.e2e.workloads import is_waiting_for_image
 
 pytestmark = pytest.mark.timeout(900)  # includes the cluster, the image and the install
 
@@ -57,44 +54,11 @@ WARM_UP_REPOSITORY = "first/public"
 #: The repositories that only a node's token may read. All others are public, or need the team's password.
 NODE_TOKEN_REPOSITORIES = ("cloud/old", "cloud/new")
 
-_pod_numbers = count()
-
-
-def image_name(repository: str) -> str:
-    return f"{REGISTRY}/{repository}:1"
-
 
 def may_read(login: str, repository: str) -> bool:
     if repository in NODE_TOKEN_REPOSITORIES:
         return login.startswith((f"cloud:{HOLDER}-", f"cloud:{PULLER}-"))
     return repository.endswith("/public") or login == f"team:{PASSWORD}"
-
-
-# --- Pods
-
-
-@contextmanager
-def pod_with(cluster: Cluster, node: str, repository: str, secret: str | None) -> Iterator[str]:
-    """Yield the name of a new pod. Its deletion ends its attempts, which would otherwise overlap with later pulls."""
-    name = f"pod-{next(_pod_numbers)}"
-    secrets = [{"name": secret}] if secret else []
-    # A network and a volume for each pod would only take time.
-    spec = {"imagePullSecrets": secrets, "hostNetwork": True, "automountServiceAccountToken": False}
-    cluster.run_pod(name, node, image_name(repository), **spec)
-    try:
-        yield name
-    finally:
-        cluster.api.delete(f"{DEFAULT_NAMESPACE}/pods/{name}")
-
-
-def assert_pod_starts(cluster: Cluster, node: str, repository: str, secret: str | None) -> None:
-    with pod_with(cluster, node, repository, secret) as pod:
-        cluster.wait_for_pod(pod, timeout_s=100)
-
-
-def count_failed_pulls(cluster: Cluster, pod: str) -> int:
-    events = cluster.api.items(f"{DEFAULT_NAMESPACE}/events?fieldSelector=involvedObject.name={pod},reason=Failed")
-    return sum(event["count"] for event in events if event["message"].startswith("Failed to pull"))
 
 
 # --- The cluster in the outage
@@ -138,17 +102,6 @@ def outage(cluster: Cluster) -> Iterator[None]:
             rykte.wait_until_holder_is_known(node, image_name("last/public"))
             assert_pod_starts(cluster, node, "last/public", secret=None)
         yield
-
-
-def assert_pod_is_refused(cluster: Cluster, node: str, repository: str, secret: str | None) -> None:
-    """Wait for two failed attempts, since some pods that may have an image get it only at the second."""
-    with pod_with(cluster, node, repository, secret) as pod:
-        wait_until(
-            f"the pod {pod} runs, or has failed twice",
-            lambda: cluster.is_pod_running(pod) or count_failed_pulls(cluster, pod) >= 2,
-            timeout_s=100,
-        )
-        assert is_waiting_for_image(cluster.pod_status(pod))
 
 
 @pytest.mark.parametrize(

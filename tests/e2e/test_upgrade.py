@@ -21,15 +21,18 @@ from lab.built_image import BuiltImage, build_image
 from lab.docs.blocks import shell_blocks
 from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.helm import set_options
+from lab.kubernetes.images import pause_image
 from lab.kubernetes.node import Node
 from lab.kubernetes.registry import VENDOR_REGISTRY
 from lab.kubernetes.release import IMAGE, NAME, NAMESPACE, REPOSITORY, TAG, Release
 from lab.nodes.cri import Call
 from lab.previous_release import PREVIOUS_PROTOCOL_COMMIT, RC5_COMMIT, export_source
 from lab.waiting import wait_until_equal
-from tests.e2e.certs_dirs import CertsDirs, assert_uninstall_left_nothing
+from tests.e2e.certs_dirs import CertsDirs, assert_uninstall_left_nothing, wait_for_hosts_toml
 from tests.e2e.cross_pulls import CrossPulls
-from tests.e2e.workloads import pull, push_runnable_image, registry_refusing
+from tests.e2e.tenants_pods import assert_pod_is_refused, assert_pod_starts, image_name
+from tests.e2e.tenants_registry import REGISTRY, TenantsRegistry, running_registry
+from tests.e2e.workloads import create_pull_secret, pull, push_runnable_image, registry_refusing
 
 pytestmark = pytest.mark.timeout(900)  # includes the cluster and the images
 
@@ -148,10 +151,26 @@ def schemes_of_the_mirror(cluster: Cluster) -> set[str]:
     return {scheme for file in files for scheme in re.findall(r"(\w+)://127\.0\.0\.1:", file.read_text())}
 
 
-def test_no_pull_fails_from_the_upgrade_of_rc5_to_the_uninstall(
-    cluster: Cluster, rykte: Release, rc5: OldRelease, original_certs_dirs: CertsDirs
+@pytest.fixture
+def tenants_registry(cluster: Cluster) -> Iterator[TenantsRegistry]:
+    """Only the Secret `team` can read the repository `private`."""
+    create_pull_secret(cluster, "team", REGISTRY, login="team:password")
+    images = {repository: pause_image(repository.encode()) for repository in ("first", "public", "private")}
+    registry = TenantsRegistry(images, lambda login, repository: repository != "private" or login == "team:password")
+    with running_registry(cluster, registry):
+        yield registry
+
+
+def test_the_upgrade_of_rc5_fails_no_pull_and_its_images_start_in_an_outage(
+    cluster: Cluster, rykte: Release, rc5: OldRelease, original_certs_dirs: CertsDirs, tenants_registry: TenantsRegistry
 ) -> None:
     install_old_release(cluster, rykte, rc5, {})
+    for name, node in cluster.nodes.items():
+        assert_pod_starts(cluster, name, "first", secret=None)
+        wait_for_hosts_toml(node, REGISTRY, timeout_s=60)
+    assert_pod_starts(cluster, "n1", "public", secret=None)
+    assert_pod_starts(cluster, "n1", "private", secret="team")
+    key = rykte.read_gossip_keys()
     pre_pull, upgrade = shell_blocks("docs/how-to/operate.md", "Upgrade", {"IMAGE": IMAGE, "TAG": TAG})
 
     with CrossPulls(cluster, "rc5").running_without_failure():
@@ -168,6 +187,15 @@ def test_no_pull_fails_from_the_upgrade_of_rc5_to_the_uninstall(
         assert schemes_of_the_mirror(cluster) == {"https"}
 
         rykte.restart_mirrors()
+        assert rykte.read_gossip_keys() == key
+
+        # n1 has pulled these images only with rc.5, and n2 has never had them.
+        rykte.wait_until_granted("n2", image_name("public"))
+        tenants_registry.is_down = True
+        assert_pod_starts(cluster, "n2", "public", secret=None)
+        assert_pod_is_refused(cluster, "n2", "private", secret=None)
+        assert_pod_starts(cluster, "n2", "private", secret="team")
+
         rykte.uninstall()
 
     assert_uninstall_left_nothing(cluster, original_certs_dirs)
