@@ -118,6 +118,7 @@ class Grants:
         #: The labels that wait for their image, without their prefix.
         self._unsaved: LimitedDict[Key, set[str]] = LimitedDict(_MAX_AWAITED_IMAGES)
         self._polled_state: object = None
+        self._file_change_times: list[int | None] = []
         self._task = BackgroundTask("reading grants", self._poll, retry_s=_POLL_INTERVAL_S)
 
     def start(self) -> None:
@@ -378,19 +379,12 @@ class Grants:
 
     def _poll(self) -> float:
         """Advertise all grants anew if something has changed on which their claims depend."""
-        directory = self.exchange_dir
-        file_names = (GRANTS_FILE, POOL_FILE, ROUTES_FILE)
-        change_times = [read_change_time(f"{directory}/{name}") for name in file_names if directory]
-        state = change_times, self.claims.access.disguise(""), self.store.listed.is_set()
+        if self.exchange_dir is not None:
+            self._load_changed_files(self.exchange_dir)
+
+        state = self._file_change_times, self.claims.access.disguise(""), self.store.listed.is_set()
         if state == self._polled_state:
             return _POLL_INTERVAL_S
-
-        if directory is not None:
-            self.pool = load_pool(directory)
-            recorded = defaultdict(list)
-            for grant in load_kubelet_grants(directory):
-                recorded[grant.image_id].append(grant)
-            self._recorded = dict(recorded)
 
         if self.pool == "":
             for image in self._own_images():
@@ -400,3 +394,15 @@ class Grants:
             self.advertise(target)
         self._polled_state = state
         return _POLL_INTERVAL_S
+
+    def _load_changed_files(self, directory: Path) -> None:
+        change_times = [read_change_time(f"{directory}/{name}") for name in (GRANTS_FILE, POOL_FILE, ROUTES_FILE)]
+        if change_times == self._file_change_times:
+            return
+
+        self.pool = load_pool(directory)
+        recorded = defaultdict(list)
+        for grant in load_kubelet_grants(directory):
+            recorded[grant.image_id].append(grant)
+        self._recorded = dict(recorded)
+        self._file_change_times = change_times
