@@ -113,6 +113,15 @@ def test_a_grantee_does_not_show_that_two_repositories_have_the_same_secret() ->
     assert grantee_of(SECRET, KEY) != grantee_of(SECRET, key_of(IMAGE, "a.test/shop/admin"))
 
 
+def test_a_public_image_makes_only_its_own_repository_public(cluster: GrantingCluster) -> None:
+    node = _give_image_with_grant(cluster.add_node(), EVERYBODY)
+
+    private = node.store_image(IMAGE, "a.test/shop/admin")
+
+    assert node.grants.has_public_image_in(REPOSITORY)
+    assert not node.grants.has_public_image_in(private.repository_name)
+
+
 # -- pools; `test_without_pool.py` has the nodes that lack one --
 
 
@@ -306,6 +315,39 @@ def test_grants_are_advertised_anew_when_the_keys_change(cluster: GrantingCluste
     assert not _finds(cluster.add_node(keys=[b"old"]), EVERYBODY)
 
 
+# -- what `rykte explain` predicts for a node that lacks the image --
+
+
+@pytest.mark.parametrize("is_at_holder", [True, False], ids=["asked at the holder", "asked at a peer"])
+@pytest.mark.parametrize(
+    ("pool", "password", "repository", "is_found"),
+    [
+        pytest.param("blue", None, REPOSITORY, True, id="a pool, whatever its login"),
+        pytest.param("", "a", REPOSITORY, True, id="no pool, but a known login"),
+        pytest.param("", None, REPOSITORY, False, id="no pool, and an unreadable login"),
+        pytest.param(None, "a", REPOSITORY, False, id="the pool is not known yet"),
+        pytest.param("blue", "a", "localhost:5000/web", False, id="each node may have another registry"),
+    ],
+)
+def test_the_prediction_for_a_new_node_is_what_such_a_node_finds(
+    cluster: GrantingCluster,
+    pool: str | None,
+    password: str | None,
+    repository: str,
+    is_found: bool,
+    is_at_holder: bool,
+) -> None:
+    holder, new = (cluster.add_node(pool=pool, password=password) for _ in range(2))
+    image = holder.store_image(IMAGE, repository)
+    holder.grants.record(image, NODE)
+
+    predicted = (holder if is_at_holder else new).grants.find_for_new_node(image, [EVERYBODY, NODE])
+
+    assert predicted != EVERYBODY
+    assert (predicted is not None) is is_found
+    assert (new.grants.find(image, [EVERYBODY, NODE]) is not None) is is_found
+
+
 # -- what is advertised --
 
 
@@ -351,3 +393,23 @@ def test_only_images_that_would_need_a_grant_are_listed_as_lacking_one(cluster: 
     private = node.store_image(OTHER_IMAGE)
 
     assert node.grants.images_without_grant() == [private]
+
+
+@pytest.mark.parametrize(
+    ("grantees", "is_listed"),
+    [
+        pytest.param([WITH_SECRET], True, id="a secret"),
+        pytest.param([WITH_SECRET, NODE], False, id="the pool too"),
+        pytest.param([], False, id="no grant at all"),
+    ],
+)
+def test_an_image_is_only_for_secrets_if_it_has_their_grants_and_no_other(
+    cluster: GrantingCluster, grantees: list[str], is_listed: bool
+) -> None:
+    node = cluster.add_node()
+    node.store_image(IMAGE)
+
+    for grantee in grantees:
+        node.grants.record(KEY, grantee)
+
+    assert node.grants.images_only_for_secrets() == ([KEY] if is_listed else [])

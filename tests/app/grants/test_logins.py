@@ -218,6 +218,17 @@ def test_the_pull_of_one_platforms_manifest_earns_nothing_for_the_index_above_it
     assert _granted(node, INDEX) == set()
 
 
+def test_a_download_earns_nothing_for_another_image_that_its_lease_holds(node: ResolvingNode) -> None:
+    """A client can pull several images under one lease."""
+    tenants = ContainerdPull(node, NAME, Pod(TENANT))
+    tenants.hold(OLD_IMAGE)
+    tenants.download(AMD64)
+
+    tenants.store(OLD_IMAGE)
+
+    assert _granted(node, OLD_IMAGE) == set()
+
+
 def test_a_request_that_fits_two_pulls_counts_for_neither(node: ResolvingNode) -> None:
     owners = ContainerdPull(node, NAME, Pod(OWNER))
     tenants = ContainerdPull(node, NAME, Pod(TENANT))
@@ -300,6 +311,32 @@ def test_an_empty_login_counts_when_cri_creates_only_the_name_with_the_digest(no
 def test_an_empty_login_counts_after_an_earlier_pull_and_beside_one_of_another_repository(node: ResolvingNode) -> None:
     ContainerdPull(node, NAME, Pod(TENANT)).end()
     ContainerdPull(node, parse_image_name("docker.io/library/redis:7"), Pod(OWNER))
+
+    _pull(node, Pod(NO_PASSWORD))
+
+    assert _granted(node, AMD64) == {NODE}
+
+
+def _begin_more_pulls_than_the_mirror_remembers(node: ResolvingNode) -> None:
+    node.clock.now += 0.1
+    other_name = parse_image_name("docker.io/library/redis:7")
+    for _ in range(5000):
+        node.names.logins.record_pull_start(other_name)
+
+
+def test_the_empty_login_of_ctr_earns_nothing_if_a_flood_hides_the_pull_by_cri(node: ResolvingNode) -> None:
+    kubelets = ContainerdPull(node, NAME, Pod(OWNER))
+    _begin_more_pulls_than_the_mirror_remembers(node)
+    ContainerdPull(node, NAME, Pod(NO_PASSWORD)).download(AMD64)
+    kubelets.hold(AMD64)
+
+    kubelets.store(AMD64, is_by_cri=True)
+
+    assert _granted(node, AMD64) == set()
+
+
+def test_an_empty_login_still_counts_on_a_node_that_has_seen_many_pulls(node: ResolvingNode) -> None:
+    _begin_more_pulls_than_the_mirror_remembers(node)
 
     _pull(node, Pod(NO_PASSWORD))
 

@@ -398,6 +398,19 @@ def test_new_images_of_a_private_repository_cause_no_further_check(cluster: Gran
     assert len(cluster.registry.checks) == 1
 
 
+def test_a_denial_pauses_a_repository_that_was_public_before(cluster: GrantingCluster) -> None:
+    public, *private = _images(4)
+    cluster.registry.replies[key_of(public)] = Reply.DIGEST
+    (holder,) = _add_holders(cluster, 1, public)
+
+    for image in private:
+        cluster.pass_time(SETTLED_S)
+        holder.store_image(image)
+    cluster.pass_time(SETTLED_S)
+
+    assert _checked_images(cluster) == [key_of(public), key_of(private[0])]
+
+
 def test_a_refusal_does_not_pause_other_repositories(cluster: GrantingCluster) -> None:
     (holder,) = _add_holders(cluster, 1, IMAGE)
     cluster.pass_time(SETTLED_S)
@@ -568,4 +581,17 @@ def test_a_registry_does_not_learn_the_name_of_an_imported_image(cluster: Granti
     cluster.pass_time(SETTLED_S)
 
     assert holder.grants.images_without_grant() == [KEY]
+    assert cluster.registry.checks == []
+
+
+def test_a_registry_does_not_learn_of_an_import_that_was_tagged_by_hand(cluster: GrantingCluster) -> None:
+    (holder,) = _add_holders(cluster, 1)
+    holder.store.put_blob(IMAGE.top.content, sources=())
+    holder.label_as_pulled(IMAGE, REPOSITORY)  # as k3s does for its imports
+    holder.store.inventory.put_image(Image(f"{REPOSITORY}:v1", IMAGE.target, 100, created_at=100, is_imported=True))
+
+    holder.store.inventory.put_image(Image(f"{REPOSITORY}:latest", IMAGE.target, 200, created_at=200))
+    holder.store.report_changes()
+    cluster.pass_time(SETTLED_S)
+
     assert cluster.registry.checks == []

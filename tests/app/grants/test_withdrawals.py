@@ -94,6 +94,16 @@ def test_a_filter_that_matches_by_mistake_hides_no_withdrawn_grant(cluster: Gran
     assert holder.grants.images_with_withdrawn_grant() == [KEY]
 
 
+@pytest.mark.parametrize("grantee", [EVERYBODY, NODE])
+def test_a_withdrawal_is_not_listed_if_its_pods_still_get_the_image(cluster: GrantingCluster, grantee: str) -> None:
+    holder = _pull(cluster.add_node())
+    _refuse(cluster.add_node())
+
+    holder.grants.record(KEY, grantee)
+
+    assert holder.grants.images_with_withdrawn_grant() == []
+
+
 def test_a_grant_from_the_kubelets_record_is_withdrawn_too(cluster: GrantingCluster) -> None:
     holder = cluster.add_node()
     holder.store_image(IMAGE)
@@ -162,6 +172,14 @@ def test_a_wrong_secret_harms_no_grant_and_causes_no_message(cluster: GrantingCl
     assert _has_grant(holder)
 
 
+def test_the_refusal_of_an_image_that_the_secret_never_had_causes_no_broadcast(cluster: GrantingCluster) -> None:
+    _pull(cluster.add_node())
+
+    _refuse(cluster.add_node(), key_of(OTHER_IMAGE))
+
+    assert cluster.broadcasts == []
+
+
 def test_a_tag_that_no_node_has_withdraws_nothing(cluster: GrantingCluster) -> None:
     holder = _pull(cluster.add_node())
 
@@ -189,6 +207,20 @@ def test_a_damaged_broadcast_changes_nothing(cluster: GrantingCluster, payload: 
     cluster.pass_time(SPREAD_S)
 
     assert _has_grant(holder)
+
+
+@pytest.mark.parametrize(("topic", "keeps_grant"), [(TOPIC, False), ("another topic", True)])
+def test_a_refusal_counts_only_under_its_topic(cluster: GrantingCluster, topic: str, keeps_grant: bool) -> None:
+    holder = _pull(cluster.add_node())
+    holder.stop_mirror()  # so that it misses the broadcast
+    _refuse(_pull(cluster.add_node()))
+    holder.start_mirror()
+    ((_, payload),) = cluster.broadcasts
+
+    holder.withdrawals.receive(topic, payload)
+    cluster.pass_time(SPREAD_S)
+
+    assert _has_grant(holder) is keeps_grant
 
 
 # -- the order of the registry's words --
@@ -240,6 +272,16 @@ def test_a_clock_that_was_set_back_does_not_save_a_grant(cluster: GrantingCluste
     assert not _has_grant(holder)
 
 
+def test_a_manifest_of_unknown_age_does_not_save_a_grant(cluster: GrantingCluster) -> None:
+    holder = cluster.add_node()
+    holder.store.put_blob(IMAGE.top.content, sources=(), committed_at=None)
+    _pull(holder)
+
+    _refuse(cluster.add_node())
+
+    assert not _has_grant(holder)
+
+
 # -- the gossip --
 
 
@@ -282,3 +324,14 @@ def test_few_of_many_refused_nodes_send_a_broadcast(cluster: GrantingCluster, is
     cluster.pass_time(SPREAD_S + GOSSIP_S)
 
     assert 1 <= len(cluster.broadcasts) <= 10
+
+
+def test_a_refusal_never_blocks_however_many_wait_for_their_broadcast(cluster: GrantingCluster) -> None:
+    _pull(cluster.add_node())
+    node = cluster.add_node()
+    began_at = cluster.wall_clock()
+
+    for _ in range(300):  # more than may wait
+        node.withdrawals.record_refusal(KEY, SECRET, DENIAL)
+
+    assert cluster.wall_clock() == began_at

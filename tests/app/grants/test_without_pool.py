@@ -133,6 +133,29 @@ def test_a_pod_that_a_record_has_admitted_does_not_open_the_image_elsewhere(clus
     assert not _is_open(cluster.add_node(pool=""))
 
 
+@pytest.mark.parametrize(
+    ("pool", "records", "other_grant_at", "is_closed"),
+    [
+        pytest.param("", [FOR_ALL_PODS], None, True, id="only a record"),
+        pytest.param("", [FOR_ALL_PODS], "holder", False, id="the node has earned a grant too"),
+        pytest.param("", [FOR_ALL_PODS], "peer", False, id="a peer has earned a grant"),
+        pytest.param("", [], None, False, id="no grant, so a pool would not help"),
+        pytest.param(None, [FOR_ALL_PODS], None, False, id="the pool is not known yet"),
+    ],
+)
+def test_an_image_is_listed_as_closed_only_if_the_lack_of_a_pool_closes_it(
+    cluster: GrantingCluster, pool: str | None, records: list[KubeletGrant], other_grant_at: str | None, is_closed: bool
+) -> None:
+    holder = cluster.add_node(pool=pool)
+    holder.store_image(IMAGE)
+    holder.replace_kubelet_records(*records)
+
+    if other_grant_at:
+        _pull_without_secret(holder if other_grant_at == "holder" else cluster.add_node(pool=""))
+
+    assert holder.grants.images_closed_to_other_nodes() == ([KEY] if is_closed else [])
+
+
 # -- copies --
 
 
