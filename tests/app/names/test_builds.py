@@ -121,6 +121,10 @@ def test_a_build_for_this_platform_beats_a_newer_build_for_another(newer: TestIm
     _assert_wins_in_either_order(winner=Offer(_image("old")), loser=Offer(newer, age_s=5))
 
 
+def test_a_build_of_known_age_beats_one_of_unknown_age_for_the_same_platform() -> None:
+    _assert_wins_in_either_order(winner=Offer(OLD), loser=Offer(NEW, age_s=None))
+
+
 def test_a_compatible_build_beats_a_newer_foreign_build() -> None:
     _assert_wins_in_either_order(
         winner=Offer(_image("old", COMPATIBLE_PLATFORM)), loser=Offer(_image("new", FOREIGN_PLATFORM), age_s=5)

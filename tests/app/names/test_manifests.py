@@ -11,11 +11,15 @@ import pytest
 from app.names.decision import TagAction
 from app.oci.entry import Entry
 from app.oci.key import Key, parse_image_name
+from app.outages.result import CheckResult
 from app.source import Kind, Query
+from lab.fakes.permissive import make_admission
 from lab.images import TestImage, build_index
 from tests.app.names.pulling_node import AMD64, ARM64, INDEX
 from tests.app.names.resolving_node import (
     NEW_IMAGE,
+    OLD_IMAGE,
+    TAG,
     MakeNode,
     ResolvingNode,
     content_at_holder,
@@ -79,6 +83,31 @@ def test_an_index_that_the_mirror_serves_opens_nothing_unless_it_is_open_itself(
     node.names.manifests.open_children(_manifest(INDEX), content_at_holder(INDEX))
 
     assert node.names.manifests.needs_registry(_manifest(AMD64))
+
+
+# -- after all hosts have failed the download, as at Docker Hub's rate limit --
+
+
+@pytest.mark.parametrize(
+    ("options", "image", "head_result", "is_approved"),
+    [
+        pytest.param({}, OLD_IMAGE, CheckResult.WORKS, True, id="Docker Hub approves the HEAD"),
+        pytest.param({}, OLD_IMAGE, CheckResult.DENIES, False, id="Docker Hub denies it"),
+        pytest.param({}, NEW_IMAGE, CheckResult.WORKS, False, id="no node has the manifest"),
+        pytest.param(
+            {"admission": make_admission(strict=("docker.io/",))}, OLD_IMAGE, CheckResult.WORKS, False, id="strict"
+        ),
+        pytest.param({"immutable": "@"}, OLD_IMAGE, CheckResult.WORKS, False, id="the plain entry has searched for it"),
+    ],
+)
+def test_docker_hubs_head_stands_in_only_for_a_download_that_the_mirror_has_left_to_it_and_can_serve(
+    make_node: MakeNode, options: dict[str, object], image: TestImage, head_result: CheckResult, is_approved: bool
+) -> None:
+    node = make_node(**options)
+    node.upstream.is_only_host = False  # behind a cache
+    node.upstream.result = head_result
+
+    assert node.names.manifests.check_approval_by_head(_manifest(image, TAG)) is is_approved
 
 
 # -- what a resolution by the cluster opens --
@@ -165,5 +194,19 @@ def test_a_later_resolution_does_not_open_the_image_of_an_ended_pull_again(make_
     node.pass_time(LONG_WAIT_S)
 
     _begin_pull_that_the_cluster_resolves(node, NEW_IMAGE)
+
+    assert node.names.manifests.needs_registry(_manifest(AMD64))
+
+
+def test_an_earlier_pull_that_the_registry_has_resolved_keeps_no_manifest_open(make_node: MakeNode) -> None:
+    node = make_node()
+    node.create_lease(NEW_IMAGE, keeps_running=True)  # it has its digest
+    node.request_tag(NAME, Entry.PLAIN)
+    node.pass_time(10)
+    node.create_lease()
+    node.pulls.record_request(Query(Kind.MANIFEST, NAME, begins_pull=True))
+    node.record_resolution(NAME, TagAction.RESOLVE_OUTAGE, content_at_holder(INDEX))
+
+    node.pass_time(LONG_WAIT_S)  # the second pull ends
 
     assert node.names.manifests.needs_registry(_manifest(AMD64))

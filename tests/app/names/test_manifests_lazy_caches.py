@@ -99,6 +99,10 @@ def test_the_rule_ends_after_an_attempt_without_the_signs_of_a_lazy_cache(
     _assert_manifest_is_served(node)
 
 
+def test_the_last_entry_does_not_repeat_the_search_for_an_ordinary_manifest(node: NodeBehindCache) -> None:
+    assert not node.rule.needs_search_at_last_entry(replace(MANIFEST_REQUEST, entry=Entry.LAST))
+
+
 def test_the_rule_does_not_apply_in_an_air_gap(node: NodeBehindCache) -> None:
     """An air gap has no registry, so the declined attempt would fail even if a peer had the layers by then."""
     node.upstream.is_air_gap = True

@@ -7,9 +7,14 @@ mirror leaves the next pull to the registry.
 Here the digest is that of an index. `test_resolver_immutable.py` has the images with a single manifest.
 """
 
+from dataclasses import replace
+
 import pytest
 
 from app.names.decision import TagAction
+from app.names.resolutions import ClusterResolutions
+from app.oci.key import Key, Tag
+from lab.fakes.clock import FakeClock
 from lab.images import TestImage, build_image, build_index
 from tests.app.names.resolving_node import (
     ALL_TAGS,
@@ -50,3 +55,25 @@ def test_a_second_platform_of_the_index_is_missing(
     node.request_missing_manifest(missing)
 
     assert node.begin_pull() is next_outcome
+
+
+@pytest.mark.parametrize(
+    ("resolved_name", "resolved_s_ago", "counts"),
+    [
+        pytest.param(TAG, 5, True, id="the tag"),
+        pytest.param(replace(TAG, reference=Tag("other")), 5, True, id="another tag of the repository"),
+        pytest.param(TAG, 15, False, id="before the pull began"),
+        pytest.param(replace(TAG, repository="tenant/copy"), 5, False, id="another repository"),
+        pytest.param(replace(TAG, reference=INDEX.digest), 5, False, id="the digest, which no tag's pull can get"),
+    ],
+)
+def test_a_pull_may_have_its_digest_from_the_cluster_only_by_a_tag_of_its_repository_since_it_began(
+    resolved_name: Key, resolved_s_ago: float, counts: bool
+) -> None:
+    """The registry has confirmed the tag of any other pull."""
+    clock = FakeClock()
+    resolutions = ClusterResolutions(clock)
+    resolutions.record_resolution(resolved_name, INDEX.digest)
+    clock.now += resolved_s_ago
+
+    assert resolutions.has_resolved_since(TAG, INDEX.digest, since=clock.now - 10) is counts

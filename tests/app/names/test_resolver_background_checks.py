@@ -64,6 +64,15 @@ def test_an_open_mirror_checks_only_tags_that_some_node_has(
     assert node.upstream.checked == checked
 
 
+def test_an_open_mirror_checks_a_waiting_pull_of_a_tag_that_some_node_has(make_node: MakeNode) -> None:
+    node = make_node(is_open=True)
+
+    node.begin_pull(TAG, keeps_running=True)
+    node.pass_time(LONG_ENOUGH_FOR_A_CHECK_S)
+
+    assert node.upstream.checked == [TAG]
+
+
 def _leave_pull_by_digest_to_registry(node: ResolvingNode, image: TestImage) -> None:
     """Begin a pull of `nginx@sha256:…`, and tell the rule that the mirror has left it to the registry."""
     query = Query(Kind.MANIFEST, replace(TAG, reference=image.digest), begins_pull=True)

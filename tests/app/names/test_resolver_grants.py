@@ -92,6 +92,33 @@ def test_a_refusal_says_which_grant_is_missing(make_node: MakeNode, pod: Pod | N
     assert node.last_decline.text.endswith(ending)
 
 
+@pytest.mark.parametrize(
+    ("pool", "nodes"),
+    [
+        pytest.param("blue", "the node pool blue", id="a pool"),
+        pytest.param("", "the nodes with this node's login", id="no pool"),
+        pytest.param(None, "its pool is not known yet", id="not known yet"),
+    ],
+)
+def test_a_refusal_says_whose_grants_would_have_counted(make_node: MakeNode, pool: str | None, nodes: str) -> None:
+    node = make_node(shared_prefixes=())
+    node.grants.pool = pool
+
+    _pull_in_outage(node, Pod(NO_PASSWORD))
+
+    assert nodes in node.last_decline.text
+
+
+def test_a_pull_that_has_logged_in_in_vain_is_not_refused_again_for_a_wrong_cause(make_node: MakeNode) -> None:
+    """containerd logs in only once in a pull, so a second search would take the pod for one without a secret."""
+    node = make_node(shared_prefixes=())
+    pod = Pod(NO_PASSWORD, has_logged_in_before=True)
+
+    assert _pull_in_outage(node, pod) is TagOutcome.LEFT_TO_REGISTRY
+    assert node.last_decline.reason == "refused before"
+    assert not pod.was_asked
+
+
 # -- the options --
 
 
@@ -122,6 +149,15 @@ def test_a_shared_registry_still_decides_while_it_works(make_node: MakeNode, nam
     node.upstream.result = GOT_401
 
     assert node.pull_with_registry_error(name, pod=Pod(NO_PASSWORD)) is TagOutcome.LEFT_TO_REGISTRY
+
+
+def test_no_secret_is_requested_for_a_grant_if_the_operator_has_turned_that_off(make_node: MakeNode) -> None:
+    node = make_node(shared_prefixes=(), checks_with_secret=False)
+    node.grants.record(DIGEST, WITH_SECRET)
+    pod = Pod("right")
+
+    assert _pull_in_outage(node, pod) is TagOutcome.LEFT_TO_REGISTRY
+    assert not pod.was_asked
 
 
 def test_a_stale_tag_does_not_give_a_private_image_to_a_pod_without_a_secret(make_node: MakeNode) -> None:

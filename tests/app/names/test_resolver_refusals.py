@@ -89,3 +89,8 @@ def test_only_the_last_word_of_all_hosts_ends_a_grant(
 
 def test_the_404_for_a_random_name_ends_no_grant() -> None:
     assert not ends_grant(Policy.DEFAULT, CheckReport(CheckResult.RESPONDS))
+
+
+@pytest.mark.parametrize("policy", [Policy.STRICT, Policy.EXCLUDED, Policy.AIR_GAP, Policy.IMMUTABLE])
+def test_a_denial_ends_no_grant_if_no_outage_decides_about_the_name(policy: Policy) -> None:
+    assert not ends_grant(policy, _report_of(401))

@@ -11,14 +11,18 @@ The node has `TAG`, an image from docker.io, which a test pulls by default. `nod
 gets the result that `result_by_password` has for its password, or else `result`.
 """
 
+from dataclasses import replace
+from typing import Any
+
 import pytest
 
 from app.content.values import PullSecret
 from app.names.decision import MAX_WAIT_S
 from app.oci.entry import Entry
-from app.oci.key import Key
+from app.oci.key import DOCTOR_REGISTRY, Key
 from app.outages.result import CheckResult
 from app.source import Kind, Query
+from lab.fakes.permissive import make_admission
 from lab.fakes.upstream import MIRROR_ADDRESS
 from tests.app.names.resolving_node import (
     NO_PASSWORD,
@@ -140,3 +144,54 @@ def test_a_401_is_named_as_the_cause_only_if_the_check_had_the_secret(
     node.names.resolver.resolve(request)
 
     assert request.find_cause() == expected_cause
+
+
+def _find_cause(node: ResolvingNode, pod: Pod, **query_fields: Any) -> str:
+    """Ask for the cause as if the request was declined without a check. By default, containerd 2 comes back with it."""
+    node.upstream.error = "the error"
+    query = Query(Kind.MANIFEST, TAG, begins_pull=True, entry=Entry.LAST, containerd_major=2)
+    return node.names.resolver.request_of(replace(query, **query_fields), pod).find_cause()
+
+
+@pytest.mark.parametrize(
+    ("is_open", "query_fields", "is_checked"),
+    [
+        pytest.param(False, {}, True, id="containerd 2 comes back"),
+        pytest.param(False, {"containerd_major": 1}, False, id="containerd 1 shows the error itself"),
+        pytest.param(False, {"entry": Entry.PLAIN}, False, id="the registry is still to be asked"),
+        pytest.param(False, {"begins_pull": False}, False, id="the request begins no pull"),
+        pytest.param(False, {"key": replace(TAG, registry=DOCTOR_REGISTRY)}, False, id="the doctor's test pull"),
+        pytest.param(True, {}, True, id="an open mirror, and a tag that some node has"),
+        pytest.param(True, {"key": TAG_ON_NO_NODE}, False, id="an open mirror, and a tag that anybody can invent"),
+    ],
+)
+def test_a_check_for_the_cause_is_made_only_if_containerd_may_hide_a_real_pulls_error(
+    make_node: MakeNode, is_open: bool, query_fields: dict[str, Any], is_checked: bool
+) -> None:
+    node = make_node(is_open=is_open)
+    node.upstream.result = GOT_5XX
+
+    cause = _find_cause(node, Pod(password="right"), **query_fields)
+
+    assert bool(node.upstream.checked) is is_checked
+    assert cause == ("the error" if is_checked else "")
+
+
+@pytest.mark.parametrize(
+    ("strict", "result", "is_asked"),
+    [
+        pytest.param((), GOT_401, True, id="401"),
+        pytest.param((), GOT_5XX, False, id="an error that no secret would change"),
+        pytest.param(("docker.io/",), GOT_401, False, id="401 for an excluded name"),
+    ],
+)
+def test_the_secret_is_requested_for_the_cause_only_after_a_denial_and_never_for_an_excluded_name(
+    make_node: MakeNode, strict: tuple[str, ...], result: CheckResult, is_asked: bool
+) -> None:
+    node = make_node(admission=make_admission(strict=strict))
+    node.upstream.result = result
+    pod = Pod(password="right")
+
+    _find_cause(node, pod)
+
+    assert pod.was_asked is is_asked
