@@ -9,18 +9,24 @@ A *host* is one of the URLs in a registry's hosts.toml, such as the registry its
 
 import tomllib
 from collections.abc import Callable
+from dataclasses import replace
 from enum import Enum
+from math import inf
 from pathlib import Path
+
+from gevent.event import Event
 
 from app.content.values import STOP_AT_LOGIN, PullSecret, StoreUnavailable
 from app.hosts.check_file import CONTROL_REGISTRY, DEAD_END
 from app.hosts.lookup import hosts_file
 from app.hosts.registries import Registry
-from app.oci.key import Key, parse_image_name
+from app.oci.key import Digest, Key, parse_image_name
 from app.outages.error_texts import OWN_TIMEOUT
 from lab.fakes.upstream import MIRROR_ADDRESS
 
 TAG = parse_image_name("a.test/team/app:v1")
+#: A name that gets the same replies as `TAG`.
+BY_DIGEST = replace(TAG, reference=Digest.of(b"manifest of the tag"))
 SECRET = PullSecret("id", "user", "swordfish")
 # The two hosts of the registry of `TAG`.
 REGISTRY_API = "https://a.test/v2"
@@ -69,6 +75,10 @@ class FakeContainerd:
         self.reply_for_random_name = Reply.HTTP_404
         #: These hosts ask for a login before they reply, but also accept an anonymous one.
         self.hosts_with_login: set[str] = set()
+        #: These hosts never reply for `TAG`.
+        self.hanging_hosts: set[str] = set()
+        #: containerd stops after this many further transfers, of any name.
+        self.transfers_left = inf
         #: Whether the CRI plugin is on: the API with which the kubelet pulls, and so does `try_pull`.
         self.has_cri = True
 
@@ -81,11 +91,17 @@ class FakeContainerd:
         """Make a *transfer*, and return its error: ask the first host of the settings in `host_dir` for the name."""
         if self._major_version < 2:
             raise StoreUnavailable("UNIMPLEMENTED")
+        if self.transfers_left == 0:
+            raise StoreUnavailable("UNAVAILABLE")
+        self.transfers_left -= 1
+
         registry = name.partition("/")[0]
         api = _first_host(registry, host_dir)
 
-        if name == TAG.image_name:
+        if name in (TAG.image_name, BY_DIGEST.image_name):
             self.transfers.append((api, secret))
+            if api in self.hanging_hosts:
+                Event().wait()
             if secret is STOP_AT_LOGIN and api in self.hosts_with_login:
                 return Reply.BROKEN_CONNECTION.value  # containerd's error is the end of our stream
             return self.replies_for_tag[api].value

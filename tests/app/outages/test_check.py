@@ -40,7 +40,7 @@ from tests.app.outages.check_results import (
     TIMED_OUT,
 )
 from tests.app.outages.checking_node import ONLY_REGISTRY, TIMEOUT_S, WITH_CACHE, CheckingNode
-from tests.app.outages.fake_containerd import CACHE_API, REGISTRY_API, SECRET, TAG, Reply
+from tests.app.outages.fake_containerd import BY_DIGEST, CACHE_API, REGISTRY_API, SECRET, TAG, Reply
 
 # -- which hosts are asked, and whose reply counts --
 
@@ -88,6 +88,17 @@ def test_between_a_404_and_a_502_the_status_of_the_registry_decides(
 def test_the_cache_decides_if_the_registry_is_unreachable(tmp_path: Path, cache: Reply, result: CheckResult) -> None:
     """A firewall may block the registry on purpose, so that all pulls use the cache."""
     assert _check_cache_and_registry(tmp_path, cache=cache, registry=Reply.NO_CONNECTION) is result
+
+
+def test_a_digest_from_the_registry_ends_the_check_while_the_cache_hangs(tmp_path: Path) -> None:
+    node = CheckingNode(tmp_path, WITH_CACHE)
+    node.containerd.replies_for_tag[REGISTRY_API] = Reply.DIGEST
+    node.containerd.hanging_hosts = {CACHE_API}
+
+    result = node.check()
+    gevent.idle()  # the check of the cache ends
+
+    assert result is GOT_DIGEST
 
 
 def test_the_server_in_hosts_toml_replaces_the_host_in_the_image_name(tmp_path: Path) -> None:
@@ -138,6 +149,33 @@ def test_a_check_in_order_sees_the_same_outages(tmp_path: Path, cache: Reply, re
     assert node.checker.check_in_order(TAG, TIMEOUT_S).result is node.check()
 
 
+def test_a_check_in_order_believes_the_404_of_the_last_host_even_behind_a_login(tmp_path: Path) -> None:
+    node = CheckingNode(tmp_path)
+    node.containerd.replies_for_tag[REGISTRY_API] = Reply.HTTP_404
+    node.containerd.hosts_with_login = {REGISTRY_API}
+
+    assert node.checker.check_in_order(TAG, TIMEOUT_S).result is GOT_404
+
+
+@pytest.mark.parametrize(
+    ("transfers_left", "result"),
+    [
+        pytest.param(1, NO_RESULT, id="before the cache is asked"),
+        pytest.param(2, GOT_401, id="after its 404"),
+        pytest.param(3, GOT_401, id="before it shows whether it has a login"),
+    ],
+)
+def test_a_check_in_order_stays_at_the_cache_if_containerd_stops(
+    tmp_path: Path, transfers_left: int, result: CheckResult
+) -> None:
+    """Before each question to a host, one more transfer tries out its settings."""
+    node = CheckingNode(tmp_path, WITH_CACHE)
+    node.containerd.replies_for_tag[CACHE_API] = Reply.HTTP_404
+    node.containerd.transfers_left = transfers_left
+
+    assert node.checker.check_in_order(TAG, TIMEOUT_S).result is result
+
+
 def test_the_check_for_a_slow_pull_stays_at_the_cache_that_has_the_image(tmp_path: Path) -> None:
     node = CheckingNode(tmp_path, WITH_CACHE)
     node.containerd.replies_for_tag[CACHE_API] = Reply.DIGEST
@@ -159,6 +197,58 @@ def test_the_check_before_a_fallback_stays_at_the_cache_that_has_the_image(tmp_p
 
     assert delivery.check_delivery(TAG, resolved_at=-inf)
     assert node.containerd.transfers == [(CACHE_API, None)]
+
+
+# -- whether an image is public: a check of its digest without a secret --
+
+
+@pytest.mark.parametrize(
+    ("has_login", "asked_hosts", "result"),
+    [
+        pytest.param(False, {CACHE_API, REGISTRY_API}, GOT_DIGEST, id="the cache lacks the image"),
+        pytest.param(True, {CACHE_API}, GOT_404, id="it may hide the image"),
+    ],
+)
+def test_a_check_without_a_secret_goes_on_after_a_404_only_where_every_pull_would(
+    tmp_path: Path, has_login: bool, asked_hosts: set[str], result: CheckResult
+) -> None:
+    node = CheckingNode(tmp_path, WITH_CACHE)
+    node.containerd.replies_for_tag = {CACHE_API: Reply.HTTP_404, REGISTRY_API: Reply.DIGEST}
+    node.containerd.hosts_with_login = {CACHE_API} if has_login else set()
+
+    _host, last_result = node.checker.check_without_secret(BY_DIGEST, node.checker.hosts_asked_for(BY_DIGEST))
+
+    assert {host for host, _secret in node.containerd.transfers} == asked_hosts
+    assert last_result is result
+
+
+@pytest.mark.parametrize(
+    ("transfers_left", "result"),
+    [
+        pytest.param(0, None, id="before the check"),
+        pytest.param(1, None, id="before the host is asked"),
+        pytest.param(2, NO_RESULT, id="before the host has refused a random digest"),
+    ],
+)
+def test_no_image_is_public_if_containerd_stops_during_the_check(
+    tmp_path: Path, transfers_left: int, result: CheckResult | None
+) -> None:
+    node = CheckingNode(tmp_path)
+    node.containerd.replies_for_tag[REGISTRY_API] = Reply.DIGEST
+    node.containerd.transfers_left = transfers_left
+    (host,) = node.checker.hosts_asked_for(BY_DIGEST)
+
+    outcome = node.checker.check_without_secret(BY_DIGEST, [host])
+
+    assert outcome == (None if result is None else (host, result))
+
+
+def test_checks_cannot_follow_a_pull_by_digest_past_a_host_that_resolves_no_tags(tmp_path: Path) -> None:
+    """The pull may have ended there, so the registry's response says nothing about it."""
+    checker = CheckingNode(tmp_path, f'{WITH_CACHE}\ncapabilities = ["pull"]').checker
+
+    assert checker.hosts_asked_for(BY_DIGEST) == ()
+    assert len(checker.hosts_asked_for(TAG)) == 1
 
 
 # -- errors that the registry may not have caused --

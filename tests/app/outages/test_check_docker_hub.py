@@ -32,6 +32,8 @@ class _Containerd:
 
     reply: Reply = Reply.DIGEST
     reply_for_other_names: Reply = Reply.HTTP_404
+    #: If this is set, it replaces that reply for tags.
+    reply_for_tags: Reply | None = None
     #: The directory and the secret of each transfer that has asked a host.
     transfers: list[tuple[str, PullSecret | None]] = field(default_factory=list)
 
@@ -39,14 +41,20 @@ class _Containerd:
         if name.startswith(CONTROL_REGISTRY):
             return DEAD_END
         self.transfers.append((host_dir, secret))
+        if self.reply_for_tags and "@" not in name:
+            return self.reply_for_tags.value
         return self.reply.value if name.endswith(str(MANIFEST.reference)) else self.reply_for_other_names.value
 
 
-def _is_approved(certs_dir: Path, containerd: _Containerd, hosts_toml: str, manifest: Key = MANIFEST) -> bool:
-    write_hosts(certs_dir, manifest.registry, hosts_toml)
+def _make_checker(certs_dir: Path, containerd: _Containerd, registry: str, hosts_toml: str) -> RegistryChecker:
+    write_hosts(certs_dir, registry, hosts_toml)
     HostsFiles(certs_dir).add([Registry.parse("_default")], Mirrors((f"http://{MIRROR_ADDRESS}",)), with_checks=True)
     routes = Routes(str(certs_dir), read_routes(certs_dir), knows_headers=True)
-    return RegistryChecker(containerd, lambda: routes).check_docker_hub_approves(manifest)
+    return RegistryChecker(containerd, lambda: routes)
+
+
+def _is_approved(certs_dir: Path, containerd: _Containerd, hosts_toml: str, manifest: Key = MANIFEST) -> bool:
+    return _make_checker(certs_dir, containerd, manifest.registry, hosts_toml).check_docker_hub_approves(manifest)
 
 
 @pytest.mark.parametrize("hosts_toml", [HUB + CACHE, CACHE], ids=["as the named server", "as the default server"])
@@ -89,3 +97,35 @@ def test_an_error_of_docker_hub_is_no_approval(tmp_path: Path, reply: Reply) -> 
 
 def test_a_page_that_responds_200_to_everything_is_no_approval(tmp_path: Path) -> None:
     assert not _is_approved(tmp_path, _Containerd(reply_for_other_names=Reply.DIGEST), HUB + CACHE)
+
+
+@pytest.mark.parametrize(
+    ("reply_for_tags", "is_approved"),
+    [pytest.param(Reply.HTTP_404, True, id="404"), pytest.param(Reply.DIGEST, False, id="200")],
+)
+def test_after_a_500_for_a_random_digest_a_random_tag_decides(
+    tmp_path: Path, reply_for_tags: Reply, is_approved: bool
+) -> None:
+    containerd = _Containerd(reply_for_other_names=Reply.HTTP_500, reply_for_tags=reply_for_tags)
+
+    assert _is_approved(tmp_path, containerd, HUB + CACHE) is is_approved
+
+
+def test_nothing_is_approved_if_the_mirror_knows_no_hosts_toml() -> None:
+    assert not RegistryChecker(_Containerd(), Routes).check_docker_hub_approves(MANIFEST)
+
+
+@pytest.mark.parametrize(
+    ("registry", "hosts_toml", "is_only_docker_hub"),
+    [
+        pytest.param("docker.io", HUB + "[host]", True, id="Docker Hub alone"),
+        pytest.param("docker.io", HUB + CACHE, False, id="a cache before it"),
+        pytest.param("a.test", "[host]", False, id="another registry"),
+    ],
+)
+def test_a_pulls_head_is_known_to_be_docker_hubs_only_without_any_other_host(
+    tmp_path: Path, registry: str, hosts_toml: str, is_only_docker_hub: bool
+) -> None:
+    checker = _make_checker(tmp_path, _Containerd(), registry, hosts_toml)
+
+    assert checker.leads_only_to_docker_hub(replace(MANIFEST, registry=registry)) is is_only_docker_hub

@@ -117,6 +117,18 @@ def test_the_password_appears_in_no_log_line_and_no_report(tmp_path: Path, major
     assert SECRET.password not in repr((lines, report, SECRET))
 
 
+@pytest.mark.parametrize(("secret", "is_logged"), [(None, True), (SECRET, False)], ids=["no secret", "with a secret"])
+def test_the_log_has_containerds_error_only_for_a_check_without_a_secret(
+    tmp_path: Path, secret: PullSecret | None, is_logged: bool
+) -> None:
+    node = _node_that_always_gets(Reply.HTTP_500, tmp_path, major_version=2)
+
+    with capture_logs() as lines:
+        node.check(secret=secret)
+
+    assert (Reply.HTTP_500.value in repr(lines)) is is_logged
+
+
 # -- a secret must not leave the node --
 # hosts.toml lists the mirror again behind the registry, with a loopback address. Only at this *last entry* may the
 # mirror ask containerd for the secret.

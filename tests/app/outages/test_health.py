@@ -131,6 +131,25 @@ def test_one_long_check_is_an_outage_only_after_a_timeout(result: CheckResult, i
     assert health.has_slow_outage(TAG, now=5 + CHECK_TIMEOUT_S) is is_outage
 
 
+def test_a_name_that_hangs_while_another_gets_a_response_is_no_outage_of_the_registry() -> None:
+    health = _after_failed_pull()
+
+    _record_check(health, GOT_401, at=6, name=OTHER_TAG)
+    _record_check(health, TIMED_OUT, at=5, lasting_s=LONG_HANG_S)
+
+    assert health.has_slow_outage(TAG, now=5 + LONG_HANG_S)
+    assert not health.has_outage(OTHER_TAG, ANONYMOUS, now=5 + LONG_HANG_S)
+    assert not health.has_slow_outage(OTHER_TAG, now=5 + LONG_HANG_S)
+
+
+def test_a_hanging_real_name_counts_for_other_tags() -> None:
+    health = _after_failed_pull()
+
+    _record_check(health, TIMED_OUT, at=5, lasting_s=LONG_HANG_S)
+
+    assert health.has_slow_outage(OTHER_TAG, now=5 + LONG_HANG_S)
+
+
 def test_an_outage_of_quick_errors_is_not_slow() -> None:
     """Such a registry keeps no pull waiting, so pulls should still ask the registry first."""
     health = _with_outage_since_15_s()
@@ -180,6 +199,13 @@ def test_a_failed_pull_makes_a_tag_suspect_only_for_some_minutes() -> None:
 
 # -- the end of an outage: a response or a successful pull (`record_pull`) that is newer than the failures --
 # A response clears the checked name and the whole registry, for the check's secret. Other failed names stay failed.
+
+
+def test_the_check_of_a_name_is_reported_for_a_limited_time() -> None:
+    health = _after_failed_pull(failed_checks_at=[5])
+
+    assert health.recent_report(TAG, now=5 + ATTEMPT_TTL_S - 1) == CheckReport(GOT_5XX)
+    assert health.recent_report(TAG, now=5 + ATTEMPT_TTL_S) is None
 
 
 def test_a_check_without_a_result_ends_no_outage() -> None:

@@ -19,14 +19,19 @@ import pytest
 
 from app.content.values import PullSecret
 from app.oci.key import parse_image_name
-from app.outages.health import ATTEMPT_TTL_S
+from app.outages.health import ATTEMPT_TTL_S, CHECK_INTERVAL_S, SHORT_CHECK_TIMEOUT_S
+from app.outages.result import CheckResult
 from lab.fakes.upstream import FakeUpstream
 from tests.app.outages.check_results import (
     GOT_5XX,
+    GOT_401,
     GOT_429,
+    GOT_DIGEST,
+    TIMED_OUT,
 )
 
 TAG = parse_image_name("a.test/app:v1")
+OTHER_TAG = parse_image_name("a.test/other:v1")
 SECRET = PullSecret("id", "user", "password")
 #: The checks at 0, 2, 4, 6, 8 and 10 s.
 CHECKS_UNTIL_OUTAGE = 6
@@ -82,6 +87,84 @@ def test_failing_checks_alone_keep_a_registry_suspect_only_for_a_limited_time(up
 
     suspect_for_s = upstream.clock() - real_pull_failed_at
     assert ATTEMPT_TTL_S <= suspect_for_s <= ATTEMPT_TTL_S + pull_interval_s
+
+
+def test_a_short_check_gives_up_early_and_its_timeouts_prove_no_outage(upstream: FakeUpstream) -> None:
+    """A registry that works, but is slow, would fail each of them."""
+    upstream.result = TIMED_OUT
+    began_at = upstream.clock()
+
+    for _ in range(CHECKS_UNTIL_OUTAGE):
+        upstream.registries.check_once(TAG, is_short=True)
+
+    assert upstream.clock() - began_at == CHECKS_UNTIL_OUTAGE * SHORT_CHECK_TIMEOUT_S
+    assert not upstream.registries.is_down(TAG)
+
+
+def test_a_short_check_that_gets_a_response_ends_an_outage(upstream: FakeUpstream) -> None:
+    upstream.begin_outage(found_by_pull_of=TAG)
+    upstream.result = GOT_401
+
+    upstream.registries.check_once(TAG, is_short=True)
+
+    assert not upstream.registries.is_down(TAG)
+
+
+# -- what an outage means --
+
+
+def _fail_checks_until_outage(upstream: FakeUpstream, secret: PullSecret | None = None) -> None:
+    for _ in range(CHECKS_UNTIL_OUTAGE):
+        upstream.clock.now += CHECK_INTERVAL_S
+        upstream.registries.check_once(TAG, secret)
+
+
+@pytest.mark.parametrize(
+    ("result", "has_pull_failed", "hangs", "fails_real_names"),
+    [
+        pytest.param(TIMED_OUT, True, True, True, id="timeouts"),
+        pytest.param(GOT_5XX, True, False, True, id="quick errors"),
+        pytest.param(TIMED_OUT, False, False, False, id="only checks have failed"),
+    ],
+)
+def test_pulls_skip_a_registry_only_if_it_hangs_and_a_pull_has_failed_there(
+    upstream: FakeUpstream, result: CheckResult, has_pull_failed: bool, hangs: bool, fails_real_names: bool
+) -> None:
+    upstream.result = result
+
+    upstream.registries.check_for_request(TAG, was_at_registry=has_pull_failed)
+    _fail_checks_until_outage(upstream)
+
+    assert upstream.registries.hangs(TAG) is hangs
+    assert upstream.registries.fails_real_names(TAG) is fails_real_names
+
+
+def test_an_outage_behind_the_login_counts_as_down(upstream: FakeUpstream) -> None:
+    upstream.result = GOT_5XX
+
+    _fail_checks_until_outage(upstream, SECRET)
+
+    assert upstream.registries.is_down(TAG)
+
+
+@pytest.mark.parametrize(
+    ("result", "error", "errors", "hanging"),
+    [
+        pytest.param(GOT_5XX, "502", {"a.test": "502"}, [], id="quick errors"),
+        pytest.param(TIMED_OUT, "", {}, ["a.test"], id="timeouts without a text"),
+        pytest.param(GOT_401, "401", {}, [], id="no outage"),
+    ],
+)
+def test_the_status_tells_how_a_registry_is_down(
+    upstream: FakeUpstream, result: CheckResult, error: str, errors: dict[str, str], hanging: list[str]
+) -> None:
+    upstream.result = result
+    upstream.error = error
+
+    _fail_checks_until_outage(upstream)
+
+    assert upstream.registries.errors() == errors
+    assert upstream.registries.hanging() == hanging
 
 
 # -- repeated checks --
@@ -146,3 +229,48 @@ def test_the_poll_does_not_use_the_secret_of_an_earlier_check(upstream: FakeUpst
 
     assert len(upstream.checked) >= 10  # the poll has really run
     assert upstream.checked_passwords == [SECRET.password]  # only the first check had the secret
+
+
+@pytest.mark.usefixtures("instant_sleep")
+def test_a_request_stops_repeating_its_check_when_the_registry_responds(upstream: FakeUpstream) -> None:
+    upstream.result = GOT_401
+
+    request = gevent.spawn(upstream.registries.repeat_check, TAG, SECRET)
+    _let_the_poll_run(SLEEPS_FOR_AT_LEAST_ONE_POLL)
+    request.kill()
+
+    assert upstream.checked == [TAG]
+
+
+@pytest.mark.usefixtures("instant_sleep")
+def test_the_poll_ends_with_its_first_check_that_does_not_fail(upstream: FakeUpstream) -> None:
+    upstream.result = GOT_5XX
+    upstream.registries.check_unresolved_pull(TAG, began_at=upstream.clock())
+
+    upstream.result = GOT_DIGEST
+    _let_the_poll_run(SLEEPS_FOR_AT_LEAST_ONE_POLL)
+
+    assert upstream.checked == [TAG, TAG]
+
+
+@pytest.mark.usefixtures("instant_sleep")
+def test_the_poll_ends_when_no_pull_has_failed_for_some_minutes(upstream: FakeUpstream) -> None:
+    upstream.result = GOT_5XX
+    upstream.registries.check_unresolved_pull(TAG, began_at=upstream.clock())
+
+    upstream.clock.now += ATTEMPT_TTL_S
+    _let_the_poll_run(SLEEPS_FOR_AT_LEAST_ONE_POLL)
+
+    assert upstream.checked == [TAG]
+
+
+@pytest.mark.usefixtures("instant_sleep")
+def test_the_poll_ends_when_a_pull_of_another_name_has_ended_the_outage(upstream: FakeUpstream) -> None:
+    """Its slow checks of one broken name would keep the registry from being polled in its next outage."""
+    upstream.begin_outage(found_by_pull_of=TAG)
+    _let_the_poll_run(sleeps=1)
+
+    upstream.registries.record_pull(OTHER_TAG, began_at=upstream.clock())
+    _let_the_poll_run(SLEEPS_FOR_AT_LEAST_ONE_POLL)
+
+    assert upstream.checked == [TAG]

@@ -73,3 +73,33 @@ def test_the_hosts_count_as_blocked_only_if_all_of_them_are() -> None:
 
     assert combine_hosts([blocked, blocked]).accepts_no_connection
     assert not combine_hosts([busy, blocked]).accepts_no_connection
+
+
+@pytest.mark.parametrize(
+    ("reports", "is_refusal"),
+    [
+        pytest.param([HTTP_401], True, id="a 401"),
+        pytest.param([_report_of("unexpected status: 412 Precondition Failed")], True, id="a policy blocks the image"),
+        pytest.param([HTTP_401, HTTP_404], True, id="no host gives it"),
+        pytest.param([HTTP_401, HTTP_502], False, id="the failing host might give it"),
+        pytest.param([HTTP_502], False, id="a 502"),
+    ],
+)
+def test_a_name_is_refused_only_if_no_host_might_give_it(reports: list[CheckReport], is_refusal: bool) -> None:
+    assert combine_hosts(reports).is_refusal is is_refusal
+
+
+@pytest.mark.parametrize(
+    ("report", "rules_out_fallback"),
+    [
+        pytest.param(HTTP_502, True, id="a 502"),
+        pytest.param(_report_of("unexpected status: 429 Too Many Requests"), True, id="a 429"),
+        pytest.param(_report_of("x509: certificate signed by unknown authority"), True, id="an untrusted host"),
+        pytest.param(HTTP_401, False, id="a 401"),
+        pytest.param(HTTP_404, False, id="a 404, which may hide a private image"),
+    ],
+)
+def test_a_slow_pull_stays_with_its_peers_if_no_secret_would_get_the_image(
+    report: CheckReport, rules_out_fallback: bool
+) -> None:
+    assert report.result.rules_out_fallback is rules_out_fallback

@@ -67,6 +67,17 @@ def test_the_list_has_the_registries_of_images_and_requests_except_localhost(tmp
     assert registries == ["a.test", "b.test:5000", "requested.test"]
 
 
+def test_a_new_registry_joins_a_list_that_was_written_already(tmp_path: Path) -> None:
+    used = UsedRegistries(FakeStore(), tmp_path)
+    used.record_use("a.test")
+    _run_until_the_list_is_written(used)
+    (tmp_path / REGISTRIES_FILE).unlink()  # to see when the next one is written
+
+    used.record_use("b.test")
+
+    assert _run_until_the_list_is_written(used) == ["a.test", "b.test"]
+
+
 def _add_image_name(used: UsedRegistries, name: str, *, created_at: float, updated_at: float) -> None:
     used.store.inventory.put_image(Image(name, IMAGE.target, updated_at=updated_at, created_at=created_at))
 

@@ -233,6 +233,35 @@ def test_a_very_long_wait_for_a_download_is_no_outage(
     assert not node.registries.is_down(TAG)
 
 
+@pytest.mark.parametrize(
+    "end_wait",
+    [
+        pytest.param(WatchingNode.let_another_pull_download_manifest, id="it waits for another pull's download"),
+        pytest.param(WatchingNode.end_all_leases, id="it has ended"),
+    ],
+)
+def test_a_checked_pull_is_no_sign_of_a_hang_once_it_has_stopped_waiting_for_the_registry(
+    node: WatchingNode, end_wait: Callable[[WatchingNode], None]
+) -> None:
+    node.upstream.result = GOT_401
+    node.begin_pull_at_registry()
+    node.run_watcher(after_s=UNTIL_CHECK_S)
+
+    end_wait(node)
+    node.run_watcher(after_s=CHECK_TIMEOUT_S)
+
+    assert node.registry_status() == "up"
+
+
+def test_a_pull_without_a_lease_is_no_sign_of_a_hang_although_its_check_is_late(node: WatchingNode) -> None:
+    node.upstream.result = GOT_401
+    node.begin_pull_at_registry(lease=None)
+
+    node.run_watcher(after_s=CHECK_TIMEOUT_S + 1)
+
+    assert node.registry_status() == "up"
+
+
 def test_a_very_long_wait_is_no_outage_if_the_check_gets_a_digest(node: WatchingNode) -> None:
     """containerd may wait for a plugin that verifies images, before it adds the digest to the lease."""
     node.upstream.result = GOT_DIGEST
