@@ -43,12 +43,12 @@ def _change_manifest(store: FakeStore, **fields: object) -> None:
     store.inventory.put_blob(IMAGE.digest, replace(store.contents[IMAGE.digest], **fields))
 
 
-def _make_store(*, pulled_from: str | None) -> FakeStore:
-    """Return a store that has had the image since `STORED_AT`, from this repository or from an import."""
+def _make_store(*, pulled_from: str | None, stored_at: float | None = STORED_AT) -> FakeStore:
+    """Return a store that has had the image since `stored_at`, from this repository or from an import."""
     store = FakeStore()
     store.put_image(NAME, IMAGE)
     sources = {("a.test", pulled_from)} if pulled_from else set()
-    _change_manifest(store, sources=frozenset(sources), committed_at=STORED_AT)
+    _change_manifest(store, sources=frozenset(sources), committed_at=stored_at)
     return store
 
 
@@ -108,6 +108,35 @@ def test_a_pull_by_digest_does_not_confirm_an_imported_tag() -> None:
 
     _start_mirror(store).settle_guess(IMAGE.digest)  # the mirror sees the pull begin
     _change_manifest(store, sources=frozenset({("a.test", "app")}))  # the pull gives the manifest a source
+
+    assert _start_mirror(store).age_s(TAG, RECORD) is None
+
+
+@pytest.mark.parametrize(
+    ("has_seen_pull", "age_s"),
+    [
+        pytest.param(True, None, id="it came through the mirror without a confirmation"),
+        pytest.param(False, AGE_OF_MANIFEST_S, id="the mirror has not seen its pull"),
+    ],
+)
+def test_a_new_image_gets_the_guess_only_if_its_pull_has_bypassed_the_mirror(
+    has_seen_pull: bool, age_s: float | None
+) -> None:
+    store = _make_store(pulled_from="app")
+    store.drop_image(NAME)
+    confirmations = _start_mirror(store)
+    if has_seen_pull:
+        confirmations.settle_guess(IMAGE.digest)
+
+    store.put_name(NAME, IMAGE.target)
+    assert confirmations.age_s(TAG, RECORD) == age_s
+    confirmations.save(TAG, IMAGE.digest)
+
+    assert _start_mirror(store).age_s(TAG, RECORD) == age_s
+
+
+def test_there_is_no_guess_if_the_time_of_the_download_is_unknown() -> None:
+    store = _make_store(pulled_from="app", stored_at=None)
 
     assert _start_mirror(store).age_s(TAG, RECORD) is None
 
@@ -184,6 +213,29 @@ def test_a_deleted_mark_stays_deleted_after_a_restart() -> None:
     assert _start_mirror(store).state(TAG, RECORD) == TagState()
 
 
+def test_an_image_is_no_longer_superseded_when_an_earlier_version_has_deleted_its_mark() -> None:
+    store = _make_store(pulled_from="app")
+    for event in TagEvent.OUTDATED, TagEvent.SUPERSEDED:
+        _start_mirror(store).record_time(event, TAG, IMAGE.digest, NOW - 30)
+    assert _start_mirror(store).is_superseded(TAG, RECORD)
+
+    store.save_tag_time(TagEvent.OUTDATED, TAG.fingerprint, IMAGE.digest, None)
+
+    assert not _start_mirror(store).is_superseded(TAG, RECORD)
+
+
+def test_erasing_a_time_leaves_that_of_the_images_other_tag() -> None:
+    other_tag = parse_image_name("a.test:5000/app:v1")
+    confirmations = _start_mirror(_make_store(pulled_from="app"))
+    for tag in TAG, other_tag:
+        confirmations.record_time(TagEvent.UNCONFIRMED, tag, IMAGE.digest, NOW)
+
+    confirmations.erase_time(TagEvent.UNCONFIRMED, TAG.fingerprint, IMAGE.digest)
+
+    assert confirmations.time_of(TagEvent.UNCONFIRMED, TAG, IMAGE.digest) is None
+    assert confirmations.time_of(TagEvent.UNCONFIRMED, other_tag, IMAGE.digest) == NOW
+
+
 # -- air gaps: without any registry, an import counts as a confirmation --
 
 
@@ -216,6 +268,13 @@ def test_the_labels_of_an_earlier_version_show_which_tags_were_imported(
     store.save_tag_time(TagEvent.CONFIRMED, TAG.fingerprint, IMAGE.digest, saved_at)
 
     assert _start_mirror(store, air_gaps=AIR_GAP).imported_at(TAG, RECORD) == imported_at
+
+
+def test_the_label_of_an_earlier_version_shows_no_import_if_the_time_of_the_manifest_is_unknown() -> None:
+    store = _make_store(pulled_from="app", stored_at=None)
+    store.save_tag_time(TagEvent.CONFIRMED, TAG.fingerprint, IMAGE.digest, STORED_AT)
+
+    assert _start_mirror(store, air_gaps=AIR_GAP).imported_at(TAG, RECORD) is None
 
 
 def test_a_pull_that_no_mirror_has_seen_is_no_import() -> None:

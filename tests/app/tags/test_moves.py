@@ -364,6 +364,29 @@ def test_a_stopping_mirror_sends_the_news_that_waits(cluster: Cluster) -> None:
     assert old.is_superseded
 
 
+def test_a_mirror_that_stops_before_it_knows_its_peers_images_sends_its_news(cluster: Cluster) -> None:
+    (node,) = cluster.add(1)
+    node.first_sync.clear()
+    node.pull(NEW)
+
+    node.moves.send_waiting_news()
+
+    assert cluster.broadcast_count == 1
+
+
+def test_in_a_large_cluster_a_node_waits_whether_another_one_sends_the_same_news(cluster: Cluster) -> None:
+    old, patient, quick = cluster.add(3)
+    patient.cluster_size = 5000  # its delay is about 2 s, and a pull takes 1 s
+    old.pull(OLD)
+
+    patient.pull(NEW)
+    assert cluster.broadcast_count == 0
+    quick.pull(NEW)
+    cluster.pass_time(1)
+
+    assert cluster.broadcast_count == 1
+
+
 def test_an_excluded_tag_is_not_broadcast(cluster: Cluster) -> None:
     old, new = cluster.add(2, make_admission(filters=[re.compile("/app:main$")]))
     old.pull(OLD)
@@ -457,6 +480,21 @@ def test_the_marks_of_a_broken_push_go_with_the_next_pull_after_its_rollback(
     assert not holder.is_marked
 
 
+@pytest.mark.parametrize("is_old_one_first", [True, False], ids=["in order", "the older pull has waited for a slot"])
+def test_of_a_nodes_own_pulls_the_one_with_the_latest_digest_marks_its_image(
+    cluster: Cluster, is_old_one_first: bool
+) -> None:
+    (node,) = cluster.add(1)
+    node.first_sync.clear()
+    requests = [(OLD, 50), (NEW, 0)]
+
+    for image, began_s_ago in requests if is_old_one_first else reversed(requests):
+        node.request_manifest(image, began_s_ago=began_s_ago)
+    node.pull(OLD, began_s_ago=52)
+
+    assert node.is_marked
+
+
 def test_early_news_deletes_no_mark(cluster: Cluster) -> None:
     old, canary, puller = cluster.add(3)
     old.pull(OLD)
@@ -511,6 +549,14 @@ def test_an_import_marks_only_other_builds_for_its_platforms(
     assert holder.is_marked is is_marked
 
 
+def test_a_holder_tells_its_peers_that_its_import_is_for_another_platform(air_gap: Cluster) -> None:
+    (importer,) = air_gap.add(1)
+
+    importer.load(FOREIGN)
+
+    assert importer.state == TagState(is_import=True, is_native=False)
+
+
 def test_an_import_stays_one_through_a_pull_and_a_restart(air_gap: Cluster) -> None:
     (importer,) = air_gap.add(1)
     importer.load(OLD)
@@ -550,6 +596,17 @@ def test_a_tag_that_is_set_by_hand_to_an_earlier_copy_is_an_import_of_now(air_ga
     assert importer.is_marked
 
 
+def test_a_pull_that_goes_back_to_an_earlier_copy_is_no_import(air_gap: Cluster) -> None:
+    importer, user = air_gap.add(2)
+
+    for image in OLD, NEW, OLD:
+        importer.load(image)
+        user.copy(image, source=importer)
+
+    assert not user.state.is_import
+    assert not importer.is_marked
+
+
 def test_a_pull_that_outlasts_a_restart_of_the_mirror_is_no_import(air_gap: Cluster) -> None:
     importer, user = air_gap.add(2)
     importer.load(OLD)
@@ -569,6 +626,23 @@ def test_a_restart_repeats_no_broadcast_of_an_import(air_gap: Cluster) -> None:
     importer.restart()
 
     assert air_gap.broadcast_count == 1
+
+
+def test_an_import_is_not_broadcast_for_the_platform_of_its_attestations(air_gap: Cluster) -> None:
+    old, importer = air_gap.add(2)
+    old.load(OLD)
+
+    importer.load(build_index({own_platform(): NEW, "unknown/unknown": build_image([b"proof"], "unknown/unknown")}))
+
+    assert air_gap.broadcast_count == 1
+
+
+def test_an_excluded_import_is_not_advertised(air_gap: Cluster) -> None:
+    (importer,) = air_gap.add(1, make_admission(filters=[re.compile("/app:main$")]))
+
+    importer.load(OLD)
+
+    assert not importer.keys
 
 
 def test_a_deleted_import_leaves_the_filter(air_gap: Cluster) -> None:

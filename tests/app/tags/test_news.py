@@ -80,6 +80,23 @@ def test_news_is_repeated_for_a_peer_that_keeps_its_mark(heard_s_ago: float, is_
     assert board.is_news(own, Holders(differ=False, have_mark=True), marked_at=None) is is_news
 
 
+@pytest.mark.parametrize(
+    ("heard_s_ago", "has_other_holder", "is_news"),
+    [
+        pytest.param(30, True, False, id="the rollout is still running"),
+        pytest.param(300, True, True, id="the image returns after minutes"),
+        pytest.param(300, False, False, id="no peer has another image"),
+    ],
+)
+def test_whether_early_news_is_repeated(heard_s_ago: float, has_other_holder: bool, is_news: bool) -> None:
+    subject = Subject.of_early_news(SUBJECT.tag)
+    board = NewsBoard()
+    board.record(News(subject, NEW_IMAGE, confirmed_at=0), now=0)
+    own = News(subject, NEW_IMAGE, confirmed_at=heard_s_ago)
+
+    assert board.is_news(own, Holders(has_other_holder, alone_since=heard_s_ago), marked_at=None) is is_news
+
+
 def test_a_late_broadcast_does_not_replace_a_later_confirmation() -> None:
     board = NewsBoard()
 

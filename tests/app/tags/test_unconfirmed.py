@@ -8,7 +8,7 @@ import gevent
 import pytest
 
 from app.content.values import StoreUnavailable, TagEvent
-from app.oci.key import parse_image_name
+from app.oci.key import Key, parse_image_name
 from app.tags.unconfirmed import UNCONFIRMED_TTL_S
 from lab.images import build_image, build_index
 from tests.app.tags.outage_node import HOUR_S, NEW, OLD, TAG, OutageNode
@@ -54,6 +54,38 @@ def test_a_second_outage_labels_a_confirmed_tag_again(node: OutageNode) -> None:
     node.pull_from_registry(OLD)
 
     node.pull_in_outage()
+
+    assert node.has_label()
+
+
+def test_a_second_outage_renews_a_confirmed_label_that_no_review_has_ended_yet(node: OutageNode) -> None:
+    node.pull_in_outage()
+    node.confirmations.record_confirmation(TAG, OLD.digest, age_s=0)
+    node.clock.now += 1
+
+    node.tags.record_resolution(TAG, OLD.digest)
+    node.pass_time()
+
+    assert node.has_label()
+
+
+def test_the_label_begins_anew_if_an_outage_moves_the_tag_back_to_its_image(node: OutageNode) -> None:
+    node.pull_in_outage()
+    node.pull_from_registry(NEW)
+    node.pass_time(120)
+
+    node.pull_in_outage()
+    node.restart()  # only the label now tells when the day has begun
+    node.pass_time(UNCONFIRMED_TTL_S - 60)
+
+    assert node.has_label()
+
+
+def test_an_image_that_the_registry_has_never_confirmed_keeps_its_label(node: OutageNode) -> None:
+    node.pull_in_outage()
+
+    node.confirmations.record_confirmation(TAG, OLD.digest, age_s=None)
+    node.pass_time()
 
     assert node.has_label()
 
@@ -258,6 +290,16 @@ def test_an_images_last_name_stays(node: OutageNode) -> None:
     assert node.has(TAG)
 
 
+def test_a_tag_stays_if_its_images_name_by_digest_points_to_another_image(node: OutageNode) -> None:
+    """That name would not keep containerd from deleting the image."""
+    node.pull_in_outage()
+    node.set_name(OLD_BY_DIGEST, OTHER_IMAGE)
+
+    node.hear_that_a_peer_has_stored_a_new_image()
+
+    assert node.has(TAG)
+
+
 def test_a_tag_stays_if_the_operator_has_imported_it_since(node: OutageNode) -> None:
     node.pull_in_outage()
     node.set_name(TAG, OLD, is_imported=True)
@@ -325,3 +367,25 @@ def test_a_container_is_not_outdated_if_the_new_index_has_the_same_image_for_its
     node.pull_from_registry(build_index({"linux/amd64": OLD, "linux/riscv64": OTHER_IMAGE}))
 
     assert _outdated_containers(node) == []
+
+
+# -- the pods that the doctor names --
+
+
+@pytest.mark.parametrize(
+    ("asks_for", "image_names"),
+    [
+        pytest.param(TAG, [TAG.image_name], id="the tag"),
+        pytest.param(None, [TAG.image_name], id="an unknown name"),
+        pytest.param(OLD_BY_DIGEST, [], id="the digest"),
+        pytest.param(parse_image_name("reg.test/app:1.0"), [], id="another tag"),
+    ],
+)
+def test_a_container_uses_an_unconfirmed_image_unless_it_has_asked_for_another_name(
+    node: OutageNode, asks_for: Key | None, image_names: list[str]
+) -> None:
+    node.pull_in_outage()
+
+    node.run_pod("shop/web-0", OLD, asks_for=asks_for)
+
+    assert [use.image_name for use in node.tags.uses()] == image_names
