@@ -9,6 +9,7 @@ reports, and `held_image` makes up a complete image for such a report. The tests
 `fleet.store`.
 """
 
+import dataclasses
 from typing import Any
 
 import pytest
@@ -45,6 +46,15 @@ def test_copies_of_a_name_are_grouped_by_their_manifest(fleet: FakeFleet) -> Non
         {"names": [WEB, WEB_LATEST], "copies": 2, "incomplete": 0, "zones": ["zone-a", "zone-b"]},
         {"names": ["quay.io/db:2"], "copies": 1, "incomplete": 1, "zones": ["zone-b"]},
     ]
+
+
+def test_a_node_without_a_zone_adds_none(fleet: FakeFleet) -> None:
+    member = fleet.mirrors[1].member
+    fleet.mirrors[1].member = dataclasses.replace(member, tags={**member.tags, "zone": ""})
+
+    images = get_json(fleet, "images", scope="cluster")["images"]
+
+    assert [image["zones"] for image in images] == [["zone-c"], ["zone-a"], []]
 
 
 WEB_BY_DIGEST = f"docker.io/library/web@{held_image(WEB).digest}"

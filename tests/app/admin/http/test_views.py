@@ -13,15 +13,17 @@ import pytest
 from flask.testing import FlaskClient
 from structlog.testing import capture_logs
 
+from app.access.access import client_token
 from app.admin.documents import MAX_JUDGED_PULLS
 from app.admin.http.views import create_admin
 from app.telemetry.metrics import Metrics
 from lab.fakes.admin import fake_cluster
 from lab.fakes.clock import FakeClock
-from tests.app.admin.fleet import frozen_clock
+from tests.app.admin.fleet import FleetOf, frozen_clock
 
 API_PATHS = ("/api/v1/status", "/api/v1/images", "/api/v1/doctor", "/api/v1/openapi.json")
 PUBLIC_PATHS = ("/metrics", "/livez", "/readyz")
+KEY = b"k" * 32
 
 
 def _create_client(
@@ -69,6 +71,37 @@ def test_a_posted_body_is_checked_and_not_quoted(client: FlaskClient, body: byte
 
     assert response.status_code == status
     assert "hunter2" not in response.text
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [
+        pytest.param({}, 403, id="no token"),
+        pytest.param({"Authorization": f"Bearer {client_token(b'x' * 32)}"}, 403, id="the token of another key"),
+        pytest.param({"Authorization": f"Bearer {client_token(KEY)}"}, 200, id="the token"),
+    ],
+)
+def test_only_a_client_with_the_token_learns_whether_a_secret_has_a_grant(
+    fleet_of: FleetOf, headers: dict[str, str], status: int
+) -> None:
+    fleet = fleet_of(1)
+    fleet.api.access.use([KEY])
+    pulls = [{"image": "redis"}, {"image": "redis", "secret_hashes": ["a" * 64]}]
+
+    response = fleet.app.test_client().post("/api/v1/starts", json={"pulls": pulls}, headers=headers)
+
+    assert response.status_code == status
+
+
+def test_a_mirror_that_is_not_ready_gives_no_verdict(fleet_of: FleetOf) -> None:
+    """It would miss the grants of the peers that it has not found yet."""
+    fleet = fleet_of(1)
+    fleet.api.node.health.why_not_ready = lambda: "it has no peers yet"
+
+    response = fleet.app.test_client().post("/api/v1/starts", json={"pulls": [{"image": "redis"}]})
+
+    assert response.status_code == 503
+    assert "it has no peers yet" in response.text
 
 
 def test_hashes_are_never_taken_from_a_url(client: FlaskClient) -> None:

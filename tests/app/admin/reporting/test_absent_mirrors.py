@@ -8,12 +8,14 @@ from math import inf
 
 import pytest
 
-from app.admin.documents import NodeState
-from app.admin.reporting.absent_mirrors import AbsentMirrors
+from app.admin.documents import NodeState, to_json
+from app.admin.reporting.absent_mirrors import REPORT_NAME, AbsentList, AbsentMirror, AbsentMirrors
+from app.admin.reporting.bounds import read_document
 from app.peers.errors import Declined
 from gossip.membership import Member, MemberState
 from lab.fakes.admin import fake_mirror
 from lab.fakes.clock import FakeClock
+from tests.app.admin.fleet import FleetOf
 
 
 def _member(number: int, state: MemberState = MemberState.ALIVE, node: str = "") -> Member:
@@ -171,3 +173,69 @@ def test_a_mirror_asks_only_peers_that_have_started_before_it(clock: FakeClock) 
 
     assert first.absent.ask_peer() == inf
     assert first.request_count == 0
+
+
+@pytest.mark.parametrize(
+    "member",
+    [
+        pytest.param(_member(1, MemberState.FAILED), id="it has failed"),
+        pytest.param(replace(_member(1), tags={**_member(1).tags, "v": "2"}), id="another protocol version"),
+    ],
+)
+def test_an_earlier_mirror_that_cannot_respond_is_not_asked(clock: FakeClock, member: Member) -> None:
+    new = Mirror(9, clock, Mirror(1, clock))
+    new.others = [member]
+
+    new.absent.ask_peer()
+
+    assert new.request_count == 0
+
+
+def test_a_member_without_a_mirror_is_not_passed_on(clock: FakeClock) -> None:
+    witness = Mirror(1, clock)
+    witness.lose(replace(_member(3, MemberState.FAILED), name="serf-agent", tags={}))
+
+    assert _started(9, clock, witness).learned() == {}
+
+
+@pytest.mark.parametrize(
+    ("extra_tag_count", "age_s"),
+    [pytest.param(20, 0, id="it has many foreign tags"), pytest.param(0, 601, id="its time is over")],
+)
+def test_one_member_does_not_spoil_the_list(clock: FakeClock, extra_tag_count: int, age_s: float) -> None:
+    witness = Mirror(1, clock)
+    odd = _member(2, MemberState.FAILED)
+    witness.lose(replace(odd, tags={**odd.tags, **{f"tag-{number}": "" for number in range(extra_tag_count)}}))
+    clock.now += age_s
+    witness.lose(_member(3, MemberState.FAILED))
+
+    assert "node-3" in _started(9, clock, witness).learned()
+
+
+def test_an_entry_that_calls_a_mirror_alive_is_ignored(clock: FakeClock) -> None:
+    witness = Mirror(1, clock)
+    alive = _member(3)
+    witness.fault = to_json(AbsentList([AbsentMirror(alive.name, alive.host, alive.state, dict(alive.tags), ttl_s=60)]))
+
+    assert _started(9, clock, witness).learned() == {}
+
+
+def test_a_repeated_suspicion_does_not_renew_its_entry(clock: FakeClock) -> None:
+    witness = Mirror(1, clock)
+    witness.others = [_member(3, MemberState.SUSPECT)]
+    new = _started(9, clock, witness)
+
+    clock.now += 300
+    new.absent.ask_peer()
+    clock.now += 301
+
+    assert new.learned() == {}
+
+
+def test_the_api_gives_a_peer_the_list(fleet_of: FleetOf) -> None:
+    fleet = fleet_of(2)
+    fleet.mirrors[1].member = _member(1, MemberState.SUSPECT)
+
+    body = fleet.api.answer_peer(REPORT_NAME, b"{}", "10.0.0.9")
+
+    assert [mirror.name for mirror in read_document(body, AbsentList).mirrors] == ["member-1"]
