@@ -14,6 +14,7 @@ from app.hosts.exchange import save_kubelet_records, save_pool
 from app.hosts.kubelet import KubeletRecords
 from app.oci.key import parse_image_name
 from lab.fakes.clock import FakeClock
+from lab.fakes.permissive import make_admission
 from lab.fakes.store import FakeStore
 from lab.fakes.upstream import NO_TAG, make_names
 from lab.images import build_image
@@ -71,11 +72,11 @@ IMAGE = build_image([b"layer"])
 class NodeWithImage:
     """A mirror that has `a.test/shop/web:1` from before its start, and no grant."""
 
-    def __init__(self, *, immutable: str = NO_TAG, shared_prefixes: tuple[str, ...] = ()) -> None:
+    def __init__(self, *, immutable: str = NO_TAG, shared_prefixes: tuple[str, ...] = (), **options: Any) -> None:
         self.clock = FakeClock()
         self.store = FakeStore()
         self.store.put_image("a.test/shop/web:1", IMAGE)
-        resolver = make_names(self.store, immutable=immutable, shared_prefixes=shared_prefixes).resolver
+        resolver = make_names(self.store, immutable=immutable, shared_prefixes=shared_prefixes, **options).resolver
         self.grants = resolver.grants
         self.images_without_grant = ImagesWithoutGrant(self.grants, resolver.policies, self.clock)
 
@@ -119,6 +120,22 @@ def test_the_grant_of_a_secret_is_no_proof_of_health() -> None:
 )
 def test_an_image_that_an_option_opens_is_not_reported(options: dict[str, Any]) -> None:
     assert NodeWithImage(**options).problem_after(GRANT_TIMEOUT_S) == ""
+
+
+def test_an_option_opens_an_image_only_in_its_own_repository() -> None:
+    mirror = NodeWithImage(shared_prefixes=("a.test/public/",))
+
+    mirror.store.put_image("a.test/public/web:1", IMAGE)
+
+    assert "1 of its images, from a.test/shop/web" in mirror.problem_after(GRANT_TIMEOUT_S)
+
+
+def test_an_excluded_tag_does_not_open_its_image() -> None:
+    mirror = NodeWithImage(admission=replace(make_admission(), filters=[re.compile(":debug$")]))
+
+    mirror.store.put_image("a.test/shop/web:debug", IMAGE)
+
+    assert "1 of its images, from a.test/shop/web" in mirror.problem_after(GRANT_TIMEOUT_S)
 
 
 def test_an_excluded_image_is_not_named() -> None:

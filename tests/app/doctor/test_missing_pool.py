@@ -1,6 +1,7 @@
 """Tests for the finding that a node without a pool has images which no other node could start in an outage."""
 
 import re
+from dataclasses import replace
 
 import pytest
 
@@ -98,6 +99,16 @@ def test_an_image_whose_tag_an_option_opens_is_not_reported(cluster: GrantingClu
 @pytest.mark.usefixtures("peer")
 def test_a_new_mirror_has_time_to_check_its_images(cluster: GrantingCluster) -> None:
     assert _problem_of(_add_holder(cluster), after_s=GRANT_TIMEOUT_S - 1) == ""
+
+
+@pytest.mark.usefixtures("peer")
+def test_a_new_image_has_time_to_be_checked(cluster: GrantingCluster) -> None:
+    holder = _add_holder(cluster)
+    (record,) = holder.store.inventory.images()
+
+    holder.store.inventory.put_image(replace(record, created_at=cluster.wall_clock() + GRANT_TIMEOUT_S))
+
+    assert _problem_of(holder) == ""
 
 
 def test_a_lone_node_loses_nothing(cluster: GrantingCluster) -> None:

@@ -82,6 +82,15 @@ def test_a_missing_last_entry_hides_only_the_outages_of_its_own_registry(node: F
     assert obstacles.of_outage("b.test") == []
 
 
+@pytest.mark.parametrize("diagnosis", [Diagnosis((FOREIGN_GOSSIP,)), None], ids=["another fault", "no diagnosis yet"])
+def test_only_a_known_fault_of_the_checks_hides_an_outage(certs_dir: Path, diagnosis: Diagnosis | None) -> None:
+    obstacles = _create_obstacles(certs_dir)
+    if diagnosis is not None:
+        obstacles.doctor.diagnosis = diagnosis
+
+    assert obstacles.of_outage("a.test") == []
+
+
 def test_a_fault_in_the_settings_of_containerd_is_an_obstacle(certs_dir: Path) -> None:
     config_path_unset = Finding("config-path-unset", "config.toml")
     obstacles = _create_obstacles(certs_dir)
