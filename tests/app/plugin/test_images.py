@@ -120,6 +120,21 @@ def test_an_incomplete_list_says_which_nodes_and_images_it_leaves_out(stub_api: 
     assert run(stub_api.url, "images", "--cluster").exit_code == ExitCode.NO_ANSWER
 
 
+@pytest.mark.parametrize(
+    ("nodes", "copies_cell"),
+    [pytest.param([], "excluded", id="no other node has it"), pytest.param(["n2"], "1", id="another node serves it")],
+)
+def test_an_excluded_copy_is_named_only_if_no_node_serves_the_image(
+    stub_api: StubApi, nodes: list[str], copies_cell: str
+) -> None:
+    image = ImageInfo(
+        ["a.test/b:1"], WEB.digest, platforms=[], size=5, copies=len(nodes), incomplete=0, nodes=nodes, zones=[]
+    )
+    stub_api.respond_with(ImageList("n1", [replace(image, excluded=1)], total=1, last_copies=0, unknown_nodes=0))
+
+    assert _list_images(stub_api.url, "--cluster")[1].startswith(f"a.test/b:1 - 5 B {copies_cell} ")
+
+
 def test_an_image_is_lost_if_all_copies_lack_the_same_layer(api: str, fleet: FakeFleet) -> None:
     without_layer = replace(WEB, is_complete=False, missing=(f"sha256:{'1' * 64}",))
     fleet.mirrors[0].images = [REDIS, without_layer]

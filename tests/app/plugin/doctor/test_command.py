@@ -92,6 +92,17 @@ def test_a_topic_that_was_not_inspected_makes_the_answer_incomplete(stub_api: St
     assert result.exit_code == ExitCode.NO_ANSWER
 
 
+@pytest.mark.parametrize("field", ["outages", "unreachable"])
+def test_an_incomplete_report_does_not_say_that_nothing_is_wrong_while_a_registry_is_down(
+    stub_api: StubApi, field: str
+) -> None:
+    stub_api.respond_with(_diagnosis("n1", why_no_test_pull="no CRI") | {field: ["a.test"]})
+
+    result = _run_doctor("--api", stub_api.url)
+
+    assert result.stdout.splitlines()[-1] == "nothing else was found"
+
+
 def test_if_no_mirror_responds_the_command_inspects_containerd_itself(tmp_path: Path) -> None:
     missing_socket = tmp_path / "other.sock"
 

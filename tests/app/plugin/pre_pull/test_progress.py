@@ -171,10 +171,16 @@ def test_the_run_is_complete_as_soon_as_all_nodes_have_the_images(timeline: Time
     [
         pytest.param(Poll([N1_DONE, N2_CREATING], [N2_HAS_NO_ADDRESS, N2_PULLING]), "pulling", id="one failed sandbox"),
         pytest.param(
+            Poll([N1_DONE, _pod("n2", "ContainerCreating", podIP="10.0.0.2")], [N2_HAS_NO_ADDRESS]),
+            "waiting",
+            id="an address after a failed sandbox",
+        ),
+        pytest.param(
             Poll([N1_DONE, _pod("n2", HAS_IMAGE, "ContainerCreating")], [N2_PULLING]), "pulling", id="one of two images"
         ),
         # Without the event `Pulling`, nothing shows that the kubelet has begun.
         pytest.param(Poll([N1_DONE, _pod("n2")]), "waiting", id="a late kubelet"),
+        pytest.param(Poll([N1_DONE, _pod("n2")], [N2_PULLING]), "waiting", id="the event comes before the status"),
         pytest.param(Poll([N1_DONE, N2_CREATING]), "waiting", id="a late sandbox"),
         pytest.param(Poll([N1_DONE]), "waiting it has no pod", id="a late controller"),
         pytest.param(
@@ -384,3 +390,26 @@ def test_only_a_failure_of_the_registry_lets_a_pre_pull_do_without_its_approval(
     state = PrePullState(lacking_nodes={"n1": PullStatus(Stage.FAILED, error)})
 
     assert state.has_failed_by_outage is lacks_registry
+
+
+@pytest.mark.parametrize(
+    ("statuses", "is_outage"),
+    [
+        pytest.param([], False, id="no node lacks the images"),
+        pytest.param([PullStatus(Stage.PULLING, "503 Service Unavailable")], False, id="the kubelet still tries"),
+        pytest.param(
+            [PullStatus(Stage.FAILED, "503 Service Unavailable"), PullStatus(Stage.SKIPPED, "Too many pods")],
+            True,
+            id="another node is full",
+        ),
+        pytest.param(
+            [PullStatus(Stage.FAILED, "503 Service Unavailable"), PullStatus(Stage.FAILED, "401 Unauthorized")],
+            False,
+            id="another node is refused",
+        ),
+    ],
+)
+def test_only_failed_nodes_decide_whether_the_registry_is_down(statuses: list[PullStatus], is_outage: bool) -> None:
+    state = PrePullState(lacking_nodes={f"n{number}": status for number, status in enumerate(statuses)})
+
+    assert state.has_failed_by_outage is is_outage

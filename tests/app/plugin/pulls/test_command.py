@@ -145,6 +145,13 @@ def test_a_search_finds_a_pull_whose_node_is_gone(stub_api: StubApi) -> None:
     assert "the reports of n1 ended during the only" in run(stub_api.url, "pulls", "redis", "--rollout").stderr
 
 
+def test_a_search_leaves_out_the_lost_pulls_of_other_images(stub_api: StubApi) -> None:
+    other = replace(RUNNING_PULL, id="5e6f7a8b", node="n2", image="docker.io/library/nginx:1", rollout="other")
+    stub_api.respond_with(replace(_pull_list(running=[], finished=[]), lost=[RUNNING_PULL, other]))
+
+    assert "It is unknown how 1 pull on n1 ended." in _output_as_one_line(stub_api.url, "redis", "--cluster")
+
+
 def test_on_a_terminal_the_list_has_coloured_bars_and_fits_into_80_columns(stub_api: StubApi) -> None:
     long = replace(
         RUNNING_PULL, node="ip-10-0-12-34.eu-west-1.compute.internal", image=f"registry.example/{'a' * 60}:1"

@@ -40,6 +40,7 @@ def _hashes(secret: Json, image: str = "reg.test/web:1") -> list[str]:
         ("docker.io", "redis", True),
         ("https://index.docker.io/v1/", "redis", True),
         ("https://index.docker.io/v1/", "reg.test/web", False),
+        pytest.param("https://index.docker.io/v1/team", "redis", False, id="a login with a path is no default"),
         ("registry-1.docker.io", "redis", False),
     ],
 )
@@ -63,6 +64,7 @@ def test_the_default_login_of_docker_hub_counts_only_if_no_other_matches() -> No
         pytest.param({"Username": "team", "Password": "p:w", "auth": None}, [HASH], id="as Go reads it"),
         pytest.param({"identitytoken": "token"}, [], id="the kubelet passes on no token"),
         pytest.param({"password": "p:w"}, [], id="no user name"),
+        pytest.param({"username": "team"}, [], id="no password"),
         pytest.param({"auth": in_base64("no colon")}, [], id="invalid auth"),
         pytest.param("text", [], id="no object"),
     ],

@@ -93,8 +93,10 @@ def test_each_image_that_a_start_pulls_is_judged(kubectl: FakeKubectl, spec: Jso
         pytest.param("statefulsets.apps", {"owner": "Database/db"}, True, id="an operator's StatefulSet"),
         pytest.param("replicasets.apps", {"owner": "Rollout/web"}, True, id="the ReplicaSet of another controller"),
         pytest.param("replicasets.apps", {"owner": "Rollout/web", "replicas": 0}, False, id="its old revision"),
+        pytest.param("replicasets.apps", {"replicas": 0}, True, id="a ReplicaSet without an owner, scaled to zero"),
         pytest.param("jobs.batch", {"status": _condition("Suspended")}, True, id="a Job that has yet to run"),
         pytest.param("jobs.batch", {"status": _condition("Complete")}, False, id="a finished Job"),
+        pytest.param("jobs.batch", {"status": _condition("Failed")}, False, id="a Job that has given up"),
         pytest.param("daemonsets.apps", {"status": {"desiredNumberScheduled": 0}}, False, id="a DaemonSet for no node"),
     ],
 )
@@ -119,6 +121,13 @@ def test_a_deployment_stands_for_its_pods(kubectl: FakeKubectl, fields: Json, im
     kubectl.set_list(PODS, *(pod(name, pod_spec("reg.test/rewritten:1"), owner="ReplicaSet/web-1") for name in "ab"))
 
     assert _needs() == [f"deployment/shop/web needs {image}" for image in images]
+
+
+def test_pods_that_are_replaced_only_on_deletion_do_not_hide_the_new_image(kubectl: FakeKubectl) -> None:
+    kubectl.set_list("statefulsets.apps", workload("db", pod_spec(GONE), updateStrategy={"type": "OnDelete"}))
+    kubectl.set_list(PODS, pod("db-0", pod_spec("reg.test/old:1"), owner="StatefulSet/db"))
+
+    assert f"statefulset/shop/db needs {GONE}" in _needs()
 
 
 def test_a_running_job_does_not_hide_the_new_image_of_its_cronjob(kubectl: FakeKubectl) -> None:

@@ -22,7 +22,10 @@ NODES = [
 
 
 def _affinity(operator: str, *values: str) -> Json:
-    terms = [{"matchExpressions": [{"key": "pool", "operator": operator, "values": values}]}]
+    return _requiring({"matchExpressions": [{"key": "pool", "operator": operator, "values": values}]})
+
+
+def _requiring(*terms: Json) -> Json:
     return {
         "affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}
     }
@@ -38,9 +41,18 @@ def _affinity(operator: str, *values: str) -> Json:
         pytest.param(_affinity("In", "shop", "other"), ["shop"], id="In"),
         pytest.param(_affinity("NotIn", "shop"), ["spot"], id="NotIn"),
         pytest.param(_affinity("DoesNotExist"), [], id="DoesNotExist"),
+        pytest.param(
+            _requiring({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["spot"]}]}),
+            ["spot"],
+            id="the name of a node",
+        ),
         pytest.param({"tolerations": [{"operator": "Exists"}]}, ["shop", "spot", "gpu"], id="it tolerates all"),
         pytest.param({"tolerations": [{"key": "gpu", "value": "large"}]}, ["shop", "spot", "gpu"], id="its value"),
         pytest.param({"tolerations": [{"key": "gpu", "value": "small"}]}, ["shop", "spot"], id="another value"),
+        pytest.param({"tolerations": [{"key": "arm", "operator": "Exists"}]}, ["shop", "spot"], id="another key"),
+        pytest.param(
+            {"tolerations": [{"effect": "NoExecute", "operator": "Exists"}]}, ["shop", "spot"], id="another effect"
+        ),
     ],
 )
 def test_a_pod_is_judged_in_the_pools_that_could_get_it(spec: Json, pools: list[str]) -> None:

@@ -10,10 +10,12 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from gevent.pywsgi import WSGIServer
 from structlog.testing import capture_logs
 
+from app.admin.documents import NodeInfo, NodeState, StartProblem, StartVerdict, StartVerdicts
 from app.doctor.diagnosis import Diagnosis, Finding
 from app.doctor.node_doctor import NodeDoctor
 from app.hosts.exchange import save_kubelet_records, save_pool, save_routes
@@ -21,11 +23,17 @@ from app.hosts.kubelet import KubeletGrant, KubeletRecords
 from app.hosts.routes import Route, Routes
 from app.node.node import Node
 from app.oci.secret_hash import hash_secret
+from app.plugin.kubernetes_objects import Pod, PodSpec
 from app.plugin.outcome import ExitCode
+from app.plugin.starts.next_pods import NextPod, SecretNames
+from app.plugin.starts.survey import StartSurvey
+from app.plugin.tunnel import Tunnel
+from app.plugin.workloads import ObjectName
 from lab.images import build_image, write_layout
 from lab.waiting import strict_wait_until_equal
 from tests.app.node.loopback_nodes import TOKEN, LoopbackNodes, wait_until_ready
 from tests.app.plugin.fake_kubectl import FakeKubectl, Json, mirror_pod, node_object, run_plugin
+from tests.app.plugin.node_api import StubApi
 from tests.app.plugin.starts.objects import metadata, pod, pod_spec, pull_secret, workload
 
 #: What the record of each repository names: the hash of a secret, or None for all pods of the node.
@@ -326,6 +334,66 @@ def test_kubectl_gets_the_context_before_the_pods_command(mirrors: Mirrors, kube
 
     (call,) = kubectl.calls("exec")
     assert call.endswith(" --context=production -- rykte token")
+
+
+# -- what the survey makes of a mirror's response, which `stub_api` gives --
+
+NO_GRANT = StartProblem("pool", "no grant")
+TORN = StartProblem("layers", "a layer is missing")
+
+
+def _survey(kubectl: FakeKubectl, stub_api: StubApi, *, is_mirror_ready: bool = True) -> list[StartProblem]:
+    """Return the problems of a pod on node-0 that pulls `PRIVATE` with the secret `login`."""
+    kubectl.forward_ports_to(f"127.0.0.1:{stub_api.port}")
+    kubectl.set_token("token")
+    tunnel = Tunnel(timeout_s=10)
+    tunnel.mirror_pods = [msgspec.convert(mirror_pod(0, ready=str(is_mirror_ready)), Pod)]
+    node = NodeInfo("node-0", "", "", NodeState.HEALTHY, pool="shop", platform="linux/amd64")
+    spec = msgspec.convert(pod_spec(PRIVATE), PodSpec)
+    web = NextPod(ObjectName("pod", "shop", "web"), spec, SecretNames("shop", ("login",), account=""))
+
+    (judged,) = StartSurvey(tunnel, [node], kubernetes_nodes=[]).judge([web])
+    return judged.verdict.problems
+
+
+@pytest.mark.parametrize(
+    ("registry_of_login", "text"),
+    [
+        pytest.param("reg.test", "no grant", id="the login is for the image"),
+        pytest.param(
+            "other.test", "no grant, and its pull secret (login) is missing or has no login for it", id="it is not"
+        ),
+    ],
+)
+def test_a_pull_secret_is_blamed_only_for_a_missing_grant_and_only_if_it_has_no_login(
+    kubectl: FakeKubectl, stub_api: StubApi, registry_of_login: str, text: str
+) -> None:
+    kubectl.put("Secret", pull_secret("login", {registry_of_login: {"username": "team", "password": "password"}}))
+    stub_api.respond_with(StartVerdicts("node-0", [StartVerdict(PRIVATE, [NO_GRANT, TORN])]))
+
+    assert _survey(kubectl, stub_api) == [StartProblem("pool", text), TORN]
+
+
+def test_a_missing_layer_stays_a_fault_if_the_secret_is_unknown(kubectl: FakeKubectl, stub_api: StubApi) -> None:
+    kubectl.forbid("Secret", "shop", "login")
+    stub_api.respond_with(StartVerdicts("node-0", [StartVerdict(PRIVATE, [NO_GRANT, TORN])]))
+
+    assert [problem.cause for problem in _survey(kubectl, stub_api)] == ["unknown", "layers"]
+
+
+@pytest.mark.parametrize(
+    ("is_mirror_ready", "reason"),
+    [
+        pytest.param(True, "the mirror has not judged all images", id="the response lacks the verdict"),
+        pytest.param(False, "no mirror's pod is ready on node-0", id="the pool has no mirror to ask"),
+    ],
+)
+def test_a_pod_without_a_verdict_is_unknown(
+    kubectl: FakeKubectl, stub_api: StubApi, is_mirror_ready: bool, reason: str
+) -> None:
+    stub_api.respond_with(StartVerdicts("node-0", []))
+
+    assert _survey(kubectl, stub_api, is_mirror_ready=is_mirror_ready) == [StartProblem("unknown", reason)]
 
 
 # -- explain --

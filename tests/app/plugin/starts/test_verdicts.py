@@ -1,0 +1,23 @@
+"""Tests for the findings that the verdicts about workloads give."""
+
+import pytest
+
+from app.admin.documents import StartProblem, StartVerdict
+from app.plugin.starts.verdicts import StartReport, WorkloadVerdict
+from app.plugin.workloads import ObjectName
+
+
+@pytest.mark.parametrize(
+    ("problem", "fault"),
+    [
+        pytest.param(StartProblem("image", "why"), "image-absent", id="no node has the image"),
+        pytest.param(StartProblem("layers", "why"), "image-absent", id="no node has a layer"),
+        pytest.param(StartProblem("excluded", "why"), "image-excluded", id="an import would not help"),
+    ],
+)
+def test_in_an_air_gap_an_image_is_called_absent_only_if_content_is_missing(problem: StartProblem, fault: str) -> None:
+    verdict = StartVerdict("reg.test/web:1", [problem], is_air_gap=True)
+
+    report = StartReport.of([WorkloadVerdict(ObjectName("pod", "shop", "web"), verdict, pulls_always=False)], gap="")
+
+    assert [finding.name for finding in report.diagnosis.findings] == [fault]
