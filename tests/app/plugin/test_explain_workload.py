@@ -46,6 +46,15 @@ def test_only_the_named_pod_is_judged_on_its_own_node_or_the_chosen_one(
     assert [finding["name"] for finding in document["findings"]] == [fault]
 
 
+def test_the_output_says_why_a_pod_would_not_start(kubectl: FakeKubectl) -> None:
+    _set_pod_web(kubectl, node="node-7")
+
+    result = run_plugin("explain", "pod/shop/web")
+
+    assert f"pod/shop/web needs {IMAGE}: its node has no mirror" in result.stdout
+    assert result.exit_code == ExitCode.FAULT
+
+
 def test_a_pod_that_never_pulls_is_said_to_need_no_image(kubectl: FakeKubectl) -> None:
     _set_pod_web(kubectl, policy="Never")
 
@@ -61,5 +70,6 @@ def test_no_start_is_promised_if_the_user_may_not_list_the_pods(kubectl: FakeKub
 
     result = run_plugin("explain", "pod/shop/web")
 
+    assert "you need `list` on pods in the namespace shop" in result.stdout
     assert result.stdout.splitlines()[-1] == "Whether it would start without its registry is unknown."
     assert result.exit_code == ExitCode.NO_ANSWER

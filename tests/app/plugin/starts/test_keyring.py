@@ -62,6 +62,7 @@ def test_the_default_login_of_docker_hub_counts_only_if_no_other_matches() -> No
         pytest.param({"auth": in_base64("team:p:w").rstrip("=")}, [HASH], id="without padding"),
         pytest.param({"username": "a", "password": "b", "auth": in_base64("team:p:w")}, [HASH], id="auth wins"),
         pytest.param({"Username": "team", "Password": "p:w", "auth": None}, [HASH], id="as Go reads it"),
+        pytest.param(LOGIN | {"Password": None}, [HASH], id="a null overwrites nothing"),
         pytest.param({"identitytoken": "token"}, [], id="the kubelet passes on no token"),
         pytest.param({"password": "p:w"}, [], id="no user name"),
         pytest.param({"username": "team"}, [], id="no password"),

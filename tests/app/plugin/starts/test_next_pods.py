@@ -202,7 +202,10 @@ def test_the_pods_of_an_older_mirror_are_unknown(kubectl: FakeKubectl, fleet: Fa
     kubectl.set_list(PODS, pod("web", pod_spec(GONE)))
     fleet.mirrors[0].state = msgspec.structs.replace(fleet.mirrors[0].state, pool=None, platform=None)
 
-    assert _report()["workloads"]["unknown"] == ["pod/shop/web"]
+    workloads = _report()["workloads"]
+
+    assert workloads["unknown"] == ["pod/shop/web"]
+    assert workloads["diagnosis"]["findings"] == [], "a node does fit the pod"
 
 
 def test_workloads_that_the_user_may_not_list_are_unknown(kubectl: FakeKubectl) -> None:

@@ -63,3 +63,22 @@ def test_a_pod_is_judged_in_the_pools_that_could_get_it(spec: Json, pools: list[
 
 def test_without_the_list_of_nodes_a_pod_without_a_node_is_judged_in_all_pools() -> None:
     assert len(Placement(MIRRORS, []).groups_for(PodSpec(node_selector={"pool": "spot"}))) == 3
+
+
+@pytest.mark.parametrize(
+    ("spec", "fits_silent_mirror", "lacks_mirror"),
+    [
+        pytest.param({"nodeName": "spot"}, True, False, id="it is on the silent node"),
+        pytest.param({"nodeSelector": {"pool": "spot"}}, True, False, id="only the silent node fits"),
+        pytest.param({"nodeSelector": {"pool": "arm"}}, False, False, id="no node fits"),
+        pytest.param({"nodeName": "windows"}, False, True, id="its node has no mirror"),
+    ],
+)
+def test_a_silent_mirror_is_told_from_an_absent_one(spec: Json, fits_silent_mirror: bool, lacks_mirror: bool) -> None:
+    silent = NodeInfo("spot", "", "", NodeState.PENDING)
+    placement = Placement([MIRRORS[0], silent], NODES)
+    pod_spec = msgspec.convert(spec, PodSpec)
+
+    assert placement.groups_for(pod_spec) == []
+    assert placement.fits_silent_mirror(pod_spec) is fits_silent_mirror
+    assert placement.lacks_mirror(pod_spec) is lacks_mirror

@@ -342,15 +342,17 @@ NO_GRANT = StartProblem("pool", "no grant")
 TORN = StartProblem("layers", "a layer is missing")
 
 
-def _survey(kubectl: FakeKubectl, stub_api: StubApi, *, is_mirror_ready: bool = True) -> list[StartProblem]:
-    """Return the problems of a pod on node-0 that pulls `PRIVATE` with the secret `login`."""
+def _survey(
+    kubectl: FakeKubectl, stub_api: StubApi, *, secrets: tuple[str, ...] = ("login",), is_mirror_ready: bool = True
+) -> list[StartProblem]:
+    """Return the problems of a pod that pulls `PRIVATE` in a cluster with one mirror."""
     kubectl.forward_ports_to(f"127.0.0.1:{stub_api.port}")
     kubectl.set_token("token")
     tunnel = Tunnel(timeout_s=10)
     tunnel.mirror_pods = [msgspec.convert(mirror_pod(0, ready=str(is_mirror_ready)), Pod)]
     node = NodeInfo("node-0", "", "", NodeState.HEALTHY, pool="shop", platform="linux/amd64")
     spec = msgspec.convert(pod_spec(PRIVATE), PodSpec)
-    web = NextPod(ObjectName("pod", "shop", "web"), spec, SecretNames("shop", ("login",), account=""))
+    web = NextPod(ObjectName("pod", "shop", "web"), spec, SecretNames("shop", secrets, account=""))
 
     (judged,) = StartSurvey(tunnel, [node], kubernetes_nodes=[]).judge([web])
     return judged.verdict.problems
@@ -372,6 +374,22 @@ def test_a_pull_secret_is_blamed_only_for_a_missing_grant_and_only_if_it_has_no_
     stub_api.respond_with(StartVerdicts("node-0", [StartVerdict(PRIVATE, [NO_GRANT, TORN])]))
 
     assert _survey(kubectl, stub_api) == [StartProblem("pool", text), TORN]
+
+
+def test_a_login_without_a_grant_is_named_by_its_secret(kubectl: FakeKubectl, stub_api: StubApi) -> None:
+    kubectl.put("Secret", pull_secret("login", {"reg.test": {"username": "team", "password": "password"}}))
+    stub_api.respond_with(StartVerdicts("node-0", [StartVerdict(PRIVATE, [StartProblem("secret", "no grant")])]))
+
+    assert _survey(kubectl, stub_api) == [StartProblem("secret", "no grant (login)")]
+
+
+def test_for_a_pod_without_secrets_none_is_blamed_and_the_token_is_not_read(
+    kubectl: FakeKubectl, stub_api: StubApi
+) -> None:
+    stub_api.respond_with(StartVerdicts("node-0", [StartVerdict(PRIVATE, [NO_GRANT])]))
+
+    assert _survey(kubectl, stub_api, secrets=()) == [NO_GRANT]
+    assert kubectl.calls("exec") == []
 
 
 def test_a_missing_layer_stays_a_fault_if_the_secret_is_unknown(kubectl: FakeKubectl, stub_api: StubApi) -> None:

@@ -21,3 +21,13 @@ def test_in_an_air_gap_an_image_is_called_absent_only_if_content_is_missing(prob
     report = StartReport.of([WorkloadVerdict(ObjectName("pod", "shop", "web"), verdict, pulls_always=False)], gap="")
 
     assert [finding.name for finding in report.diagnosis.findings] == [fault]
+
+
+@pytest.mark.parametrize("pulls_always", [True, False])
+def test_a_finding_says_if_even_a_restart_needs_the_image(pulls_always: bool) -> None:
+    verdict = StartVerdict("reg.test/web:1", [StartProblem("pool", "why")])
+
+    report = StartReport.of([WorkloadVerdict(ObjectName("pod", "shop", "web"), verdict, pulls_always)], gap="")
+
+    (finding,) = report.diagnosis.findings
+    assert ("imagePullPolicy: Always" in finding.what) is pulls_always
