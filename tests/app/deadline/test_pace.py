@@ -9,10 +9,11 @@ the 3.3 s, 2 s are `MAX_LOST_S`, and the rest allows for 3 MiB that containerd m
 """
 
 from dataclasses import replace
+from math import inf
 
 import pytest
 
-from app.deadline.pace import RegistryPace
+from app.deadline.pace import RegistryPace, root_wait_budget_s
 from app.oci.key import Digest, Key
 from app.pulls.record import Part, Pull
 
@@ -99,3 +100,19 @@ def test_a_brief_spike_of_the_expected_rate_makes_no_download_slow() -> None:
         pace.record_download(seconds=0.4, new_bytes={pace.pull: 0}, expected_rate=expected_rate)
 
         assert not pace.is_slow(expected_rate)
+
+
+@pytest.mark.parametrize(
+    ("is_rate_measured", "max_slowdown", "may_wait"),
+    [
+        pytest.param(True, 2, True, id="a measured rate"),
+        pytest.param(False, 2, False, id="a guessed rate"),
+        pytest.param(False, inf, True, id="a guessed rate, but no deadline"),
+    ],
+)
+def test_a_pull_with_a_deadline_waits_for_a_restarting_root_only_if_the_rate_is_measured(
+    is_rate_measured: bool, max_slowdown: float, may_wait: bool
+) -> None:
+    budget_s = root_wait_budget_s(_make_pull(50 * MB), EXPECTED_RATE, max_slowdown, is_rate_measured=is_rate_measured)
+
+    assert (budget_s > 0) == may_wait

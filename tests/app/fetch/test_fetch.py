@@ -8,12 +8,17 @@ one log line.
 coordinator. `plan/` has the tests of the rules for the wait, and `bodies/` those of the transfer.
 """
 
+import gc
+import weakref
 from dataclasses import replace
 
 from structlog.testing import capture_logs
 
+from app.fetch.fetch import Fetch
+from app.fetch.recorder import FetchRecorder
 from app.oci.key import Digest
 from app.peers.cells import MAX_CELL_NODES
+from app.pulls.record import Part
 from app.source import Kind
 from gossip.membership import Member, MemberState
 from lab.fakes.peers import query_for, serving, status
@@ -51,6 +56,23 @@ def test_a_wait_that_ends_again_and_again_is_logged_only_once() -> None:
         assert receive(node.open(CONTENT)) == Received(CONTENT, error=None)
 
     assert lines == [END_OF_WAIT_LINE | {"reason": "holder_available", "fell_back": False}]
+
+
+def test_a_request_that_is_closed_during_its_wait_leaves_nothing_in_memory() -> None:
+    download = replace(query_for(CONTENT), download_start=0)
+
+    with relaying_node_with_herd() as node:
+        services = node.source.services
+        link = node.source.herd.link_for(download)
+        fetch = Fetch(services, download, link, FetchRecorder(services, None, Part()))
+        link.ask(offset=0, long_poll_s=0.0, avoid=(), failed=(), holder="", total=0)  # begins the wait
+        weak_link = weakref.ref(link)
+
+        fetch.close()
+        del fetch, link
+        gc.collect()
+
+        assert weak_link() is None
 
 
 def test_a_head_request_may_wait_for_a_shared_manifest_but_not_for_a_blob() -> None:

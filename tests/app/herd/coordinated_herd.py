@@ -8,8 +8,8 @@ A blob's coordinator tells each node of the herd where to get the blob:
     herd.report("a", offset=MIB)  # "a" has its first mebibyte
     herd.ask("b")                 # UseParent("a"), so "b" copies the growing file of "a"
 
-A request may name the image's `root`, nodes to `avoid` as the parent, and a `holder`. In a report, `upstream` means
-that the bytes come from the registry.
+A request may name the image's `root`, nodes to `avoid` as the parent, `dead` ones that it can't connect to, and a
+`holder`. In a report, `upstream` means that the bytes come from the registry.
 """
 
 from app.herd.coordinator import (
@@ -36,11 +36,18 @@ class Herd:
         self.last_decision: Decision | None = None
 
     def ask(
-        self, node: str, offset: int = 0, *, root: str = "", avoid: tuple[str, ...] = (), holder: str = ""
+        self,
+        node: str,
+        offset: int = 0,
+        *,
+        root: str = "",
+        avoid: tuple[str, ...] = (),
+        dead: tuple[str, ...] = (),
+        holder: str = "",
     ) -> Decision:
         """Let a node ask where to get the blob. Of a `UseParent`, return only the parent's name."""
         request = parent_request(
-            node, offset=offset, root=root, avoid=avoid, holder=holder, total=SIZE if holder else 0
+            node, offset=offset, root=root, avoid=avoid, dead=dead, holder=holder, total=SIZE if holder else 0
         )
         decision = self.last_decision = self.coordinator.decide(request)
         return UseParent(decision.node) if isinstance(decision, UseParent) else decision

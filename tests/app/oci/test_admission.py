@@ -13,7 +13,7 @@ import pytest
 
 from app.config.values import strict_registry
 from app.oci.admission import Admission
-from app.oci.key import Key, parse_image_name
+from app.oci.key import DOCTOR_REGISTRY, Key, parse_image_name
 from lab.fakes.permissive import make_admission
 
 _DIGEST = "sha256:" + "ab" * 32
@@ -37,6 +37,10 @@ def test_without_options_everything_is_admitted() -> None:
 
     assert _is_admitted(admission, "any.test/a/b:1")
     assert not admission.is_restricted
+
+
+def test_the_doctors_test_image_is_never_admitted() -> None:
+    assert not _is_admitted(make_admission(), f"{DOCTOR_REGISTRY}/doctor/test@{_DIGEST}")
 
 
 # -- --mirrored-registry --

@@ -153,3 +153,13 @@ def test_a_retry_is_named_by_the_digest_of_the_index_like_its_pod(node: PullingN
     node.request(IMAGE.layers[0])
 
     assert [pull.name for pull in node.pulls.running] == [name.image_name]
+
+
+# -- Which tags may be on their way. --
+
+
+def test_the_requested_tags_of_a_repository_leave_out_digests_and_other_repositories(node: PullingNode) -> None:
+    for name in TAG, replace(TAG, reference=IMAGE.digest), replace(TAG, repository="other"):
+        node.resolve(name)
+
+    assert node.pulls.names.requested_tags(TAG.repository_name) == [TAG]

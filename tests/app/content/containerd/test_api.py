@@ -8,6 +8,7 @@ import inspect
 import os
 import re
 import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from google.protobuf.wrappers_pb2 import StringValue
 
 from app.content.containerd import containerd_pb2 as pb
 from app.content.containerd.api import ContainerdApi
+from app.content.containerd.connection import NotServed, prepare_grpc
 from app.content.values import StoreUnavailable
 from app.oci.key import Digest
 
@@ -57,6 +59,30 @@ def test_link_without_layers_makes_no_call(api: ContainerdApi) -> None:
     # For comparison: with a layer whose labels are to be removed, `link` does make a call.
     with pytest.raises(StoreUnavailable):
         api.link(manifest=DIGEST, forget=[DIGEST])
+
+
+@pytest.mark.parametrize(
+    ("version", "error"),
+    [
+        pytest.param("v1.7.27", NotServed, id="1.x"),
+        pytest.param("1.6.20~ds1", NotServed, id="Debian's 1.x"),
+        pytest.param("a1b2c3d", NotServed, id="an unknown version"),
+        pytest.param("v2.0.0", StoreUnavailable, id="2.x gets the call, which fails at the missing socket"),
+    ],
+)
+def test_a_name_is_deleted_only_by_a_containerd_that_compares_its_target(
+    socket_path: Path, version: str, error: type[Exception]
+) -> None:
+    class ApiWithVersion(ContainerdApi):
+        def version(self, timeout_s: float) -> str:
+            return version
+
+    prepare_grpc()
+
+    with closing(ApiWithVersion(socket_path, "k8s.io")) as api, pytest.raises(error) as raised:
+        api.delete_name("r.test/x:1", target=DIGEST)
+
+    assert raised.type is error
 
 
 def _image_event(name: str, namespace: str = "k8s.io") -> pb.Envelope:
