@@ -238,3 +238,12 @@ def test_an_open_mirror_serves_everybody(request_fields: dict[str, Any], counts_
 
 def test_a_mirror_without_keys_does_not_accept_the_token_of_an_empty_key() -> None:
     assert Mirror().request(authorization=bearer_header(b"")).status == UNAUTHORIZED
+
+
+def test_a_mirror_without_a_key_declines_tls_and_counts_no_refusal() -> None:
+    """It has no certificate. A client that tries TLS has not sent a wrong credential by that."""
+    mirror = Mirror(is_open=True)
+    environ = {"SERVER_NAME": "192.0.2.1", "SERVER_PORT": "7950", "REMOTE_ADDR": "10.0.0.9"}
+
+    assert mirror.layer.admit_hello(b"a hello without a peer's server name", environ) is None
+    assert mirror.refusal_count("wrong_credential") == 0

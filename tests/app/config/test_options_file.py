@@ -5,6 +5,7 @@ import pytest
 from app.config.config import Config
 from app.config.options_file import MAX_OPTIONS_FILE_BYTES, OptionsFile
 
+REQUIRED_FLAGS = {"open": "true", "advertise_addr": "10.0.0.7"}
 BOTH = "shared-registry = ['reg.test:5000/team']\nstale-tags = '^docker\\.io/'\n"
 
 
@@ -15,7 +16,7 @@ def path(tmp_path):
 
 def read_options_file(path, content, **flags):
     path.write_bytes(content)
-    given = {"open": "true", "advertise_addr": "10.0.0.7", "options_file": str(path), **flags}
+    given = {**REQUIRED_FLAGS, "options_file": str(path), **flags}
     options = OptionsFile(Config.from_options(given))
     options.reload()
     return options
@@ -45,6 +46,28 @@ def test_an_option_that_leaves_the_file_gets_its_default_again(path, text):
     options.reload()
 
     assert options.config == options.config_at_start
+
+
+def test_the_file_is_in_force_as_soon_as_the_node_has_started(path):
+    """Otherwise the first requests would be decided without it."""
+    path.write_text(BOTH)
+    options = OptionsFile(Config.from_options({**REQUIRED_FLAGS, "options_file": str(path)}))
+
+    options.start()
+    config_after_start = options.config
+    options.stop()
+
+    assert config_after_start.shared_registries == ("reg.test:5000/team/",)
+
+
+def test_without_a_file_the_flags_stay_in_force_and_nothing_is_read_again():
+    options = OptionsFile(Config.from_options(REQUIRED_FLAGS))
+
+    next_read_s = options.reload()
+
+    assert next_read_s is None
+    assert options.config == options.config_at_start
+    assert options.problem == ""
 
 
 def test_only_a_change_is_announced(path):

@@ -1,12 +1,13 @@
 """Tests for the parsers of the options' values. A parser's error says what to write instead."""
 
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from app.config import values
 from app.config.config import OPTIONS
-from tests.typed_settings import MISTAKEN_REGISTRIES, VALID_PREFIXES
+from tests.typed_settings import MISTAKEN_LABEL_KEYS, MISTAKEN_REGISTRIES, VALID_PREFIXES
 
 
 @pytest.mark.parametrize(
@@ -303,3 +304,13 @@ def test_a_host_for_a_certificate_is_an_address_or_a_name(text: str, expected: s
 def test_anything_else_is_no_host_for_a_certificate(text: str) -> None:
     with pytest.raises(ValueError, match="is not an IP address or a DNS name"):
         values.ip_or_dns_name(text)
+
+
+@pytest.mark.parametrize("parse", [values.label_key, values.taint_key], ids=["label", "taint"])
+def test_the_key_of_a_label_or_taint_must_be_one_that_kubernetes_accepts(parse: Callable[[str], str]) -> None:
+    longest_name = "example.com/" + "a" * 63
+    assert parse(longest_name) == longest_name
+
+    for text in longest_name + "a", *MISTAKEN_LABEL_KEYS.values():
+        with pytest.raises(ValueError, match="is not the key of a"):
+            parse(text)

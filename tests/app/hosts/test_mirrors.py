@@ -105,3 +105,9 @@ def test_any_address_may_have_brackets(text: str, url: str) -> None:
 def test_a_name_in_brackets_is_refused() -> None:
     with pytest.raises(ValueError, match="no host"):
         parse_mirror("http://[node-1]:5000")
+
+
+def test_a_key_merges_the_first_mirror_with_its_own_https_address() -> None:
+    mirrors = Mirrors(urls=("http://a:7950", "https://b", "https://a:7950"))
+
+    assert mirrors.with_key(token="token", certificates="").urls == ("https://a:7950", "https://b")

@@ -23,7 +23,7 @@ import pytest
 
 from app.access.access import bearer_header
 from app.hosts.lookup import read_routes
-from app.hosts.routes import Route, Routes, parse_route
+from app.hosts.routes import Route, Routes, login_host, parse_route
 from tests.app.hosts.certs_dir import write_hosts
 
 MIRROR = "http://127.0.0.1:7950"
@@ -240,6 +240,39 @@ def test_an_invalid_file_has_no_host_to_check(text: str) -> None:
 
     assert checked_urls == []
     assert route.has_one_host is False
+
+
+# -- the node login: the credentials that containerd adds by itself --
+
+
+@pytest.mark.parametrize(
+    ("credentials", "configured_logins", "knows_headers", "login"),
+    [
+        pytest.param(frozenset({"header"}), {}, True, {"header"}, id="all is known"),
+        pytest.param(None, {}, True, None, id="a credential of the file is unknown"),
+        pytest.param(frozenset(), None, True, None, id="the configured logins are unknown"),
+        pytest.param(frozenset(), {}, False, None, id="the configured headers are unknown"),
+    ],
+)
+def test_a_node_login_is_unknown_if_any_of_its_parts_is(
+    credentials: frozenset[str] | None, configured_logins: dict | None, knows_headers: bool, login: set[str] | None
+) -> None:
+    """Otherwise a node with a hidden credential would pass for one without, and share its images with those."""
+    by_directory = {"a.test": Route(credentials=credentials)}
+
+    routes = Routes(by_directory=by_directory, configured_logins=configured_logins, knows_headers=knows_headers)
+
+    assert routes.node_login("a.test") == login
+
+
+@pytest.mark.parametrize("address", ["A.test:5000", "https://a.test:5000/v2/"], ids=["a host", "a URL"])
+def test_a_configured_login_applies_however_its_host_is_written(address: str) -> None:
+    by_directory = {"_default": Route(credentials=frozenset())}
+    logins = {login_host(address): frozenset({"login"})}
+
+    routes = Routes(by_directory=by_directory, configured_logins=logins, knows_headers=True)
+
+    assert routes.node_login("a.test:5000") == {"login"}
 
 
 # -- which file applies (lookup.py): that in the registry's own directory, or else that in `_default` --
