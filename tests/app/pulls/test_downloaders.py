@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from app.oci.key import Digest, Key, Tag
+from app.pulls.downloaders import DownloaderSearch
 from tests.app.pulls.pulling_node import IMAGE, TAG, PullingNode
 
 MANIFEST = replace(TAG, reference=IMAGE.digest)
@@ -51,6 +52,30 @@ def test_a_pull_that_has_just_ended_does_not_hide_the_downloader(node: PullingNo
     search = node.pulls.downloaders.search(MANIFEST)
 
     assert search.downloader.id == "own"
+
+
+def test_a_late_search_finds_nothing_if_the_only_holder_has_begun_unseen(node: PullingNode) -> None:
+    (suspect,) = node.resolve(TAG, lease="own").leases
+    stranger = node.resolve(replace(TAG, repository="other"), lease="unseen").leases[-1]
+    search = DownloaderSearch(MANIFEST, suspects=[suspect], strangers=[stranger])
+
+    search.conclude({suspect: set(), stranger: {IMAGE.digest}})
+
+    assert search.downloader is None
+
+
+def test_pulls_of_one_manifest_from_two_repositories_are_told_apart(node: PullingNode) -> None:
+    node.create_lease("first")
+    node.create_lease("second")
+    node.resolve(TAG)
+    node.resolve(replace(TAG, repository="other"))
+    node.add_to_lease("first", IMAGE.digest)
+    node.pulls.downloaders.search(MANIFEST)
+    node.add_to_lease("second", IMAGE.digest)
+
+    search = node.pulls.downloaders.search(replace(MANIFEST, repository="other"))
+
+    assert search.downloader.id == "second"
 
 
 def test_a_pull_that_has_begun_in_another_repository_is_not_the_downloader(node: PullingNode) -> None:
