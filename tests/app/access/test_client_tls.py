@@ -252,22 +252,19 @@ def test_records_without_content_end_the_connection(mirror: Mirror) -> None:
 
 
 def test_hellos_from_containerds_address_evict_only_the_oldest_anonymous_connections(mirror: Mirror) -> None:
-    def send_hellos(count: int) -> list[Client]:
-        strangers = []
-        for _ in range(count):
-            strangers.append(stack.enter_context(mirror.connect()))
-            strangers[-1].socket.sendall(b"\x16\x03\x01\x02\x00")
-        return strangers
-
     with ExitStack() as stack:
         admitted = stack.enter_context(mirror.connect())
         admitted.verify_mirror(OWN_NODE)
         admitted.get("/", TOKEN)
-        oldest = send_hellos(10)
+        # These finish their handshakes. Otherwise they would soon end by a timeout, even if nothing evicted them.
+        oldest = [stack.enter_context(mirror.connect()) for _ in range(10)]
+        for stranger in oldest:
+            stranger.verify_mirror(OWN_NODE)
         without_token_yet = stack.enter_context(mirror.connect())
         without_token_yet.verify_mirror(OWN_NODE)
 
-        send_hellos(MAX_ANONYMOUS_WITH_TLS - 1)
+        for _ in range(MAX_ANONYMOUS_WITH_TLS - 1):
+            stack.enter_context(mirror.connect()).socket.sendall(b"\x16\x03\x01\x02\x00")
 
         assert all(stranger.ended() for stranger in oldest)
         assert without_token_yet.get("/", TOKEN).body == b"content"
