@@ -59,7 +59,7 @@ def _parse_options() -> argparse.Namespace:
     parser.add_argument(
         "--dragonfly", type=Path, metavar="PATH", help=f"a directory with Dragonfly's {_DRAGONFLY_FILES}"
     )
-    parser.add_argument("--only-rykte", action="store_true", help="the other candidates keep their saved results")
+    parser.add_argument("--only-rykte", action="store_true", help="repeat saved cases; the others keep their results")
     parser.add_argument(
         "--against", type=Path, metavar="PATH", help="run only no mirror, that checkout and this one; saves nothing"
     )
@@ -70,6 +70,7 @@ def _parse_options() -> argparse.Namespace:
     parser.add_argument("--draw", action="store_true", help="only write the table and plot from the saved results")
     parser.add_argument("--no-save", dest="save", action="store_false", help="only print the results")
     options = parser.parse_args()
+    options.cases = options.cases or list(load_results() if options.only_rykte else CASES)
     _exit_if_options_are_wrong(parser, options)
     if options.against:
         options.save = False
@@ -88,7 +89,7 @@ def _exit_if_options_are_wrong(parser: argparse.ArgumentParser, options: argpars
                 parser.error(f"{options.dragonfly} has no file {name}; {fix}")
     if options.only_rykte and (options.spegel or options.dragonfly):
         parser.error("--only-rykte runs no other candidate; leave out --spegel and --dragonfly")
-    if options.only_rykte and (unsaved := set(options.cases or CASES) - load_results().keys()):
+    if options.only_rykte and (unsaved := set(options.cases) - load_results().keys()):
         parser.error(f"the other candidates have no saved results for {min(unsaved)}; run it without --only-rykte")
     if options.against and not (options.against / "app/cli.py").is_file():
         parser.error(f"{options.against} is no checkout of Rykte: make one with `git worktree add`")
@@ -101,7 +102,7 @@ def _measure_cases(options: argparse.Namespace, directory: Path) -> None:
     candidates = _choose_candidates(options)
     release = RELEASES[options.containerd]
     containerd_version = release.verified_version()
-    case_names = [name for name in CASES if name in (options.cases or CASES)]
+    case_names = [name for name in CASES if name in options.cases]
     images = {name: _make_image(name, options, directory) for name in case_names}
 
     # Empty the saved runs that will be repeated. With --only-rykte, a record keeps the runs and the conditions of the
