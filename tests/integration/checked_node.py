@@ -159,7 +159,10 @@ class CheckedNode:
         ns = parse_qs(environ["QUERY_STRING"])["ns"]
         _, key = parse_path(environ["PATH_INFO"].partition("/v2/")[2], ns, default_registry="")
         self.check.recognize_own_request(key, environ["HTTP_HOST"])
-        start_response("404 Not Found", [("Content-Length", "0")])
+
+        # containerd 1.7 leaves two connections of each pull open for 30 s. The mirror evicts idle ones when it is full,
+        # but this server would let the next check wait until it times out.
+        start_response("404 Not Found", [("Content-Length", "0"), ("Connection", "close")])
         return []
 
     def _start_registry(self, port: int, **tls: object) -> None:
