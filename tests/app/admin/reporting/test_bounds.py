@@ -17,17 +17,21 @@ from tests.app.admin.fleet import FleetOf
 from tests.app.plugin.node_api import run, serving
 
 
+class Child(Document, frozen=True):
+    text: str | None = None
+
+
 class Example(Document, frozen=True):
     """A document with a string in each kind of place. No field declares a limit of its own."""
 
     text: str | None = None
     texts: list[str] = field(default_factory=list)
     pairs: dict[str, tuple[str, ...]] = field(default_factory=dict)
-    children: list[Example] = field(default_factory=list)
+    children: list[Child] = field(default_factory=list)
 
 
 def _document_with_string_everywhere(text: str) -> Example:
-    return Example(text=text, texts=["short", text], pairs={text: (text,)}, children=[Example(text=text)])
+    return Example(text=text, texts=["short", text], pairs={text: (text,)}, children=[Child(text=text)])
 
 
 # -- documents from other nodes --
@@ -56,7 +60,7 @@ def test_a_document_with_too_many_small_values_is_refused() -> None:
 # -- responses of the API --
 
 #: As JSON, this has about 1,000 bytes, of which the two long strings take 900.
-LARGE_RESPONSE = Example(text="kept", texts=["bb", "x" * 500, "a"], children=[Example(text="x" * 400), Example()])
+LARGE_RESPONSE = Example(text="kept", texts=["bb", "x" * 500, "a"], children=[Child(text="x" * 400), Child()])
 
 
 def test_a_response_that_fits_stays_whole() -> None:
@@ -69,7 +73,7 @@ def test_a_response_that_fits_stays_whole() -> None:
 def test_an_oversized_response_loses_its_largest_list_entries() -> None:
     response, left_out_count = fit_response(LARGE_RESPONSE, max_bytes=200)
 
-    assert response == Example(text="kept", texts=["bb", "a"], children=[Example()])
+    assert response == Example(text="kept", texts=["bb", "a"], children=[Child()])
     assert left_out_count == 2
 
 
